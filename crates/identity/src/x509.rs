@@ -13,6 +13,7 @@
 mod certificate;
 mod chain;
 mod extensions;
+mod frequent;
 mod key;
 mod name;
 pub mod pem;
