@@ -54,6 +54,8 @@ pub(crate) struct OrderersPlan {
     pub(crate) count: usize,
     /// How many there are besides, which belong to the same organisation and to no channel.
     pub(crate) spares: usize,
+    /// How many users may write.
+    pub(crate) users: usize,
     /// Messages in a block.
     pub(crate) max_message_count: u32,
     /// How long a message waits for others.
@@ -68,7 +70,8 @@ pub(crate) struct LocalOrderers {
     pub(crate) orderers: Vec<LocalOrderer>,
     consenters: usize,
     directory: Directory,
-    client: Arc<LocalMsp>,
+    /// At least one.
+    pub(crate) users: Vec<Arc<LocalMsp>>,
     tls: ClientTls,
     /// The text of `configtx.yaml`.
     configtx: String,
@@ -104,7 +107,7 @@ impl LocalOrderers {
                 child: None,
             })
             .collect();
-        crypto_material::generate(&crypto_config(count), OffsetDateTime::now_utc())?
+        crypto_material::generate(&crypto_config(count, plan.users), OffsetDateTime::now_utc())?
             .write(&root.join("crypto"))?;
         let configtx = configtx(plan, &orderers[..plan.count]);
         fs::write(root.join("configtx.yaml"), &configtx)?;
@@ -113,8 +116,12 @@ impl LocalOrderers {
             let text = orderer.configuration(root, plan.committed);
             fs::write(orderer.directory.join("orderer.yaml"), text)?;
         }
-        let user = root.join("crypto/peerOrganizations/org1.local/users/User1@org1.local");
-        let client = LocalMsp::load(&user.join("msp"), "Org1MSP")?;
+        let user = |number| {
+            let msp =
+                format!("crypto/peerOrganizations/org1.local/users/User{number}@org1.local/msp");
+            LocalMsp::load(&root.join(msp), "Org1MSP").map(Arc::new)
+        };
+        let users = (1..=plan.users).map(user).collect::<Result<_, _>>()?;
         let ca = fs::read(root.join(
             "crypto/ordererOrganizations/orderer.local/msp/tlscacerts/tlsca.orderer.local-cert.pem",
         ))?;
@@ -136,7 +143,7 @@ impl LocalOrderers {
             orderers,
             consenters: plan.count,
             directory: place,
-            client: Arc::new(client),
+            users,
             tls,
             configtx,
             genesis: Vec::new(),
@@ -190,7 +197,7 @@ impl LocalOrderers {
 
     /// Whose messages these are.
     pub(crate) fn identity(&self) -> Arc<LocalMsp> {
-        self.client.clone()
+        self.users[0].clone()
     }
 
     /// A connection to an orderer, over TLS.
@@ -201,7 +208,7 @@ impl LocalOrderers {
         let address = format!("localhost:{}", self.orderers[index].port);
         let context = DeliverContext {
             tls: Some(tls),
-            signer: self.client.clone(),
+            signer: self.identity(),
             patience: PATIENCE,
             clock: Clock::system(),
             entropy: Entropy::system(),
@@ -435,7 +442,7 @@ impl Drop for LocalOrderer {
     }
 }
 
-fn crypto_config(count: usize) -> String {
+fn crypto_config(count: usize, users: usize) -> String {
     let hosts: String = (0..count)
         .map(|index| {
             format!("      - {{ Hostname: orderer{index}, SANS: [localhost, 127.0.0.1] }}\n")
@@ -452,7 +459,7 @@ fn crypto_config(count: usize) -> String {
     Domain: org1.local
     EnableNodeOUs: true
     Template: {{ Count: 0 }}
-    Users: {{ Count: 1 }}
+    Users: {{ Count: {users} }}
 "
     )
 }

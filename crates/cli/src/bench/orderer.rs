@@ -73,6 +73,9 @@ pub(super) struct Arguments {
     /// Connections, taken from the orderers in turn
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=64))]
     connections: u8,
+    /// Identities that sign the messages in turn. An orderer verifies faster for up to 16 that sign all the time
+    #[arg(long, default_value_t = 1, conflicts_with_all = ["channels", "kill_leader"], value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    signers: u16,
     /// Messages per second, over all connections; as many as go unless given
     #[arg(long)]
     rate: Option<u32>,
@@ -109,6 +112,7 @@ struct Settings {
     orderers: u8,
     block: u32,
     bytes: u32,
+    signers: u16,
     committed_acks: bool,
 }
 
@@ -168,6 +172,7 @@ async fn prepare(
         keep: false,
         count: arguments.orderers.into(),
         spares,
+        users: arguments.signers.into(),
         max_message_count: arguments.block,
         batch_timeout: Duration::from_millis(arguments.batch_timeout),
         committed,
@@ -181,6 +186,7 @@ async fn prepare(
         orderers: arguments.orderers,
         block: arguments.block,
         bytes: arguments.bytes,
+        signers: arguments.signers,
         committed_acks: committed,
     };
     if !arguments.json {
@@ -207,8 +213,11 @@ fn processes(cluster: &LocalOrderers) -> Processes {
 
 /// Signed messages, each beginning with its number.
 fn pool(cluster: &LocalOrderers, count: usize, bytes: u32) -> Result<Arc<Vec<RawEnvelope>>> {
-    let (identity, entropy) = (cluster.identity(), Entropy::system());
-    let one = |number| message(&identity, &entropy, &format!("{number};"), bytes as usize);
+    let entropy = Entropy::system();
+    let one = |number: usize| {
+        let signer = &cluster.users[number % cluster.users.len()];
+        message(signer, &entropy, &format!("{number};"), bytes as usize)
+    };
     Ok(Arc::new((0..count).map(one).collect::<Result<_>>()?))
 }
 
@@ -442,7 +451,7 @@ impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "Settings    quorate {}{}, {} orderer(s), blocks of {}, {} bytes, SUCCESS when {}",
+            "Settings    quorate {}{}, {} orderer(s), blocks of {}, {} bytes, {} signer(s), SUCCESS when {}",
             self.release,
             if self.optimised {
                 ""
@@ -452,6 +461,7 @@ impl fmt::Display for Settings {
             self.orderers,
             self.block,
             self.bytes,
+            self.signers,
             if self.committed_acks {
                 "committed"
             } else {
