@@ -57,8 +57,10 @@ pub const MAX_COMMITTED_BYTES: u64 = 16 << 20;
 /// A member's vote and its confirmation of an entry are promises. One whose log is gone must not make promises that
 /// contradict those it forgot. Every group therefore begins by writing into the log that it exists; who finds its
 /// group missing there, although the group had begun, uses [`Group::forgotten`]: it follows and replicates, but takes
-/// no part in elections until it holds a committed entry of the present leader's own term, that is, everything that
-/// was ever committed before. A member that joins ([`Group::join`]) and one that lost everything look the same from
+/// no part in elections until it holds all that the present leader has committed, and among that an entry of the
+/// leader's own term, that is, everything that was ever committed.
+///
+/// A member that joins ([`Group::join`]) and one that lost everything look the same from
 /// inside; it stays out of elections for [`JOIN_SILENCE`] election timeouts or until it has caught up. A leader that
 /// counts on entries which we do not have is the proof of a loss: [`GroupError::LogLost`]. The leader is told, and sends
 /// them again.
@@ -71,6 +73,9 @@ pub struct Group {
     standing_changed: bool,
     /// Ticks of silence that are left to a member that joins.
     silence: usize,
+    /// The highest commit index that leaders have told a member which does not remember: so far it has to catch up. Unknown
+    /// after a restart on the way.
+    goal: Option<u64>,
     /// What the group was born with and has to write first.
     birth: Option<Write>,
     /// The number of the latest ready.
@@ -207,8 +212,15 @@ impl Group {
                     last,
                 };
                 self.stand(Standing::Forgotten);
+                self.goal = self.goal.max(Some(message.commit));
                 self.admit_loss(message, last);
                 return Err(lost);
+            }
+            // Other heartbeats say nothing of the goal: their commit index is cut to what we have.
+            MessageType::MsgAppend
+                if message.term >= raft.term && self.standing != Standing::Whole =>
+            {
+                self.goal = self.goal.max(Some(message.commit));
             }
             MessageType::MsgAppendResponse
                 if leads && message.reject && message.term == raft.term =>
@@ -714,8 +726,10 @@ impl Group {
             return;
         }
         let raft = &self.node.raft;
+        let committed = raft.raft_log.committed;
+        let arrived = committed > 0 && self.goal.is_some_and(|goal| goal <= committed);
         // Whatever was committed in earlier terms stands before an entry of this leader's own term.
-        if raft.leader_id != 0 && raft.raft_log.committed > 0 && raft.commit_to_current_term() {
+        if raft.leader_id != 0 && arrived && raft.commit_to_current_term() {
             self.stand(Standing::Whole);
         }
     }

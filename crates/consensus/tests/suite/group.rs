@@ -23,6 +23,8 @@ struct Cluster {
     nodes: BTreeMap<u64, Node>,
     mail: VecDeque<Message>,
     cut: Vec<u64>,
+    /// Messages with entries from this index on are lost.
+    lost_from: u64,
 }
 
 fn options(id: u64) -> Options {
@@ -46,6 +48,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             mail: VecDeque::new(),
             cut: Vec::new(),
+            lost_from: u64::MAX,
         };
         for &id in members {
             let log = Log::in_memory();
@@ -108,7 +111,11 @@ impl Cluster {
             }
             while let Some(message) = self.mail.pop_front() {
                 busy = true;
-                if self.cut.contains(&message.to) || self.cut.contains(&message.from) {
+                let lost = message
+                    .entries
+                    .iter()
+                    .any(|entry| entry.index >= self.lost_from);
+                if lost || self.cut.contains(&message.to) || self.cut.contains(&message.from) {
                     continue;
                 }
                 let (from, to, snapshot) = (
@@ -358,6 +365,42 @@ fn a_member_that_lost_its_log_gets_it_again_from_the_leader_that_leads() {
     assert_eq!(cluster.texts(2), ["a", "b", "c", "d"]);
     assert_eq!(cluster.texts(3), ["a", "b", "c", "d"]);
     cluster.hand_over(1, 3);
+}
+
+#[test]
+fn a_member_that_has_half_of_its_log_back_elects_nobody() {
+    for restarts in [false, true] {
+        let mut cluster = Cluster::new(&[1, 2, 3]);
+        cluster.elect(1);
+        // Each needs a message of its own.
+        let long = "x".repeat(600_000);
+        cluster.propose(1, &long);
+        cluster.cut = vec![3];
+        cluster.propose(1, &long);
+        cluster.lost_from = cluster.group(1).status().commit;
+
+        let log = Log::in_memory();
+        let group = Group::forgotten(group_id(2), options(2), Arc::new(log.clone())).unwrap();
+        cluster.add(2, group, log.clone());
+        cluster.tick(3);
+        if restarts {
+            let found = log.recover(group_id(2)).unwrap().unwrap();
+            let group = Group::recover(found, options(2), 0, Arc::new(log.clone())).unwrap();
+            cluster.add(2, group, log);
+            cluster.tick(3);
+        }
+        assert_eq!(cluster.texts(2).len(), 1);
+
+        // Neither of the two that are left has the second entry.
+        (cluster.cut, cluster.lost_from) = (vec![1], u64::MAX);
+        cluster.tick(100);
+        assert_eq!(cluster.group(3).status().role.leader, 0);
+
+        cluster.cut = vec![];
+        cluster.tick(100);
+        assert_eq!((cluster.texts(2).len(), cluster.texts(3).len()), (2, 2));
+        assert!(cluster.group(2).remembers());
+    }
 }
 
 #[test]
