@@ -353,6 +353,7 @@ impl Chain {
         };
         let id = incarnation.group();
         let entries: Arc<dyn Entries> = Arc::new(premises.log.clone());
+        let continues = incarnation.continues_after(self.newest.number());
         let (group, born) = if let Some(recovered) = premises.claim(id)? {
             (
                 Group::recover(recovered, options, raft_index, entries)?,
@@ -367,7 +368,7 @@ impl Chain {
                  orderer restore --begin-at`",
                 premises.wal.display());
             (Group::forgotten(id, options, entries)?, false)
-        } else if incarnation.continues_after(self.newest.number()) && raft_index > 0 {
+        } else if continues && raft_index > 0 {
             tracing::warn!(target: LOG, channel = name,
                 "Channel {name} goes on from block [{}], as it was restored on all consenters that had lost their logs",
                 self.newest.number());
@@ -378,15 +379,15 @@ impl Chain {
                 data: self.newest.encoded().clone(),
             };
             (Group::continued(id, options, snapshot, entries)?, false)
-        } else if self.store.height() == 1 {
-            (Group::create(id, options, members, entries)?, true)
-        } else if premises.wal.join(name).is_dir() {
+        } else if !continues && premises.wal.join(name).is_dir() {
             // We write nothing there: Fabric's program has made promises here, and its log is not read.
             tracing::warn!(target: LOG, channel = name,
                 "Fabric's orderer has ordered channel {name} here, and its log in {} is not read: this orderer takes no part \
                  in elections until a leader has given it what may have been confirmed",
                 premises.wal.join(name).display());
             (Group::forgotten(id, options, entries)?, false)
+        } else if self.store.height() == 1 {
+            (Group::create(id, options, members, entries)?, true)
         } else {
             (Group::join(id, options, entries)?, false)
         };

@@ -94,10 +94,10 @@ async fn a_channel_is_followed_when_the_log_says_that_its_raft_node_has_stopped(
     tasks.stop(PATIENCE).await;
 }
 
-/// A chain of two blocks that has orderer 0 among its three consenters.
-fn begin_chain(premises: &Premises) {
+/// A chain of one or two blocks that has orderer 0 among its three consenters.
+fn begin_chain(premises: &Premises, height: usize) {
     let store = premises.ledgers.get_or_create("fixture").unwrap();
-    for block in ["genesis/fixture", "config-updates/01-batch-size"] {
+    for block in &["genesis/fixture", "config-updates/01-batch-size"][..height] {
         let block = file(&format!("{block}.block"));
         store
             .append(&StoredBlock::decode(block.into()).unwrap())
@@ -120,15 +120,16 @@ async fn ready_at_first(premises: Premises, tasks: Tasks) -> (String, String) {
 /// The one keeps a rolling update from going on, and the other must not: it is ready as soon as there is a leader.
 #[tokio::test]
 async fn who_has_lost_a_log_is_told_from_who_joins() {
-    for (lost, fabrics, wanted) in [
-        (true, false, "forgetful"),
-        (false, true, "forgetful"),
-        (false, false, "leaderless"),
+    for (height, lost, fabrics, wanted) in [
+        (2, true, false, "forgetful"),
+        (2, false, true, "forgetful"),
+        (1, false, true, "forgetful"),
+        (2, false, false, "leaderless"),
     ] {
         let folder = tempfile::tempdir().unwrap();
         let tasks = Tasks::new("test");
         let premises = premises(folder.path(), &tasks);
-        begin_chain(&premises);
+        begin_chain(&premises, height);
         if lost {
             let (incarnations, entropy) = (&premises.incarnations, &premises.entropy);
             assert!(incarnations.mark_lost("fixture", entropy).unwrap());
