@@ -24,7 +24,9 @@ use quorate_messaging::{
 use quorate_notary::Handle as Desk;
 use quorate_runtime::tasks::chain;
 use quorate_runtime::{Shutdown, Tasks};
-use quorate_storage::{CommitError, Queued, Received, Reception, Store, UnitOfWork, Writer};
+use quorate_storage::{
+    CommitError, Committed, Queued, Received, Reception, Store, UnitOfWork, Writer,
+};
 use tokio::sync::{mpsc, watch};
 
 use crate::driver::Flows;
@@ -342,15 +344,7 @@ impl Post {
     ) -> Result<(), CommitError> {
         let mut unit = UnitOfWork::receive(received);
         unit.settled.extend(settled);
-        let committed = match self.inner.writer.commit(unit).await {
-            Err(error @ CommitError::Unknown(_)) => {
-                // Nobody knows which messages have been received.
-                let failure = Arc::new(NodeError::Commit(error.clone()));
-                self.inner.shutdown.fail(failure);
-                return Err(error);
-            }
-            outcome => outcome?,
-        };
+        let committed = self.commit(unit).await?;
         let new = committed
             .received
             .into_iter()
@@ -462,7 +456,7 @@ impl Post {
         if matches!(envelope.body, SessionMessage::Error { .. }) {
             return Err(QueueError::new(format!("{}: it is one", what())));
         }
-        let (session, own) = (envelope.session, envelope.sender.clone());
+        let session = envelope.session;
         let why = format!("a message from {} is too large: {reason}", envelope.sender);
         tracing::warn!(%peer, sequence, %session, "{why}; both flows of its session get an error");
         let (instead, answer) = envelope.undeliverable(&why);
@@ -473,20 +467,22 @@ impl Post {
         };
         // What is in memory is not what will be in the store.
         self.tails().clear(peer);
-        match self.inner.writer.commit(unit).await {
-            Ok(committed) => {
-                self.enqueued(committed.outgoing);
-                Ok(())
-            }
-            Err(error) => {
-                // Our flow's answer may be in the store all the same.
-                if let Some(tail) = self.tails().of.get_mut(&own) {
-                    tail.newest = None;
-                }
-                self.wake(&own);
-                Err(QueueError::caused(what(), error))
-            }
+        let committed = self
+            .commit(unit)
+            .await
+            .map_err(|error| QueueError::caused(what(), error))?;
+        self.enqueued(committed.outgoing);
+        Ok(())
+    }
+
+    /// Commits a change of the queues. If the outcome is unknown, so is what they hold, and the instance ends.
+    async fn commit(&self, unit: UnitOfWork) -> Result<Committed, CommitError> {
+        let outcome = self.inner.writer.commit(unit).await;
+        if let Err(error @ CommitError::Unknown(_)) = &outcome {
+            let failure = Arc::new(NodeError::Commit(error.clone()));
+            self.inner.shutdown.fail(failure);
         }
+        outcome
     }
 
     fn forget(&self, peer: &X500Name, up_to: u64) {
