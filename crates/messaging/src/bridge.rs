@@ -241,6 +241,10 @@ impl Bridge {
                     },
                     // What has just refused may be the machine that takes the place of the one that hangs.
                     () = self.peer.returned.notified(), if !failed.is_empty() => {
+                        // A peer that returns again and again must not hold us to addresses that it has left.
+                        if self.peer.state().addresses != addresses {
+                            return (Round::Failed, first);
+                        }
                         order.extend(failed.drain(..));
                         break;
                     }
