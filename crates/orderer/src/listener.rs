@@ -49,6 +49,8 @@ pub const MAX_STREAMS: u32 = 16_384;
 pub const STREAM_WINDOW: u32 = 1024 * 1024;
 /// What all streams of one connection may send before we have read it, in bytes.
 pub const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
+/// The longest frame that the other side may send, in bytes. Each costs it a system call; this is about what TLS takes at once.
+pub const MAX_FRAME: u32 = 63 * 1024;
 /// How long open calls may go on after stopping was requested.
 pub const DRAIN: Duration = Duration::from_secs(1);
 /// Accepted connections waiting to be served.
@@ -175,6 +177,7 @@ impl Listener {
             .max_concurrent_streams(self.options.max_streams)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_frame_size(MAX_FRAME)
             .http2_keepalive_interval(self.options.keepalive_interval)
             .http2_keepalive_timeout(Some(self.options.keepalive_timeout));
         let door = Arc::new(Door {

@@ -5,15 +5,15 @@
 //! idle connection owns no buffer: ten thousand of them cost what ten thousand sockets cost.
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Bytes read at once: two TLS records.
-const READ_AHEAD: usize = 32 * 1024;
+/// Bytes read at once: four TLS records.
+const READ_AHEAD: usize = 64 * 1024;
 
 /// A TCP connection that is read ahead.
 #[derive(Debug)]
@@ -43,20 +43,12 @@ impl AsyncRead for Ahead {
             if target.remaining() >= READ_AHEAD {
                 return Pin::new(&mut this.tcp).poll_read(context, target);
             }
-            loop {
-                // Memory is for what is there, not for what may come.
-                ready!(this.tcp.poll_read_ready(context))?;
-                let mut read = BytesMut::with_capacity(READ_AHEAD);
-                match this.tcp.try_read_buf(&mut read) {
-                    Ok(0) => return Poll::Ready(Ok(())),
-                    Ok(_) => {
-                        this.read = read;
-                        break;
-                    }
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                    Err(error) => return Poll::Ready(Err(error)),
-                }
-            }
+            // Memory is for what is there, not for what may come.
+            ready!(this.tcp.poll_read_ready(context))?;
+            let mut read = BytesMut::with_capacity(READ_AHEAD);
+            // Unlike `try_read_buf`, this knows after a short read that asking again is in vain.
+            ready!(pin!(this.tcp.read_buf(&mut read)).poll(context))?;
+            this.read = read;
         }
         let count = this.read.len().min(target.remaining());
         target.put_slice(&this.read[..count]);
@@ -102,7 +94,7 @@ impl AsyncWrite for Ahead {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::panic)]
 
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncWriteExt as _;
     use tokio::net::TcpListener;
 
     use super::*;

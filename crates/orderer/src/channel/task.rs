@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{GroupId, Log};
@@ -546,6 +546,10 @@ impl Shell {
                 },
                 Some((id, result)) = self.forwards.next(), if !self.forwards.is_empty() => {
                     self.tell(Event::Forwarded(id, result));
+                    // A leader answers many at once, and each is not worth a turn of its own.
+                    while let Some(Some((id, result))) = self.forwards.next().now_or_never() {
+                        self.tell(Event::Forwarded(id, result));
+                    }
                 }
                 blocks = fetched => {
                     let last = self.fetching.take().map_or(0, |fetching| fetching.last);

@@ -60,8 +60,14 @@ impl StoredBlock {
     fn encoded_as(block: &Block, encoded: Bytes) -> Result<Self, BlockFormatError> {
         let header = block
             .header
-            .clone()
+            .as_ref()
             .ok_or(BlockFormatError::Missing("header"))?;
+        // Shared, the hashes would keep alive all that the block was decoded from.
+        let header = BlockHeader {
+            number: header.number,
+            previous_hash: Bytes::copy_from_slice(&header.previous_hash),
+            data_hash: Bytes::copy_from_slice(&header.data_hash),
+        };
         if block.data.is_none() {
             return Err(BlockFormatError::Missing("data"));
         }
