@@ -422,6 +422,7 @@ impl Group {
                 .for_each(|write| write.last = write.last.min(first.index - 1));
         }
         self.node.mut_store().append(&entries);
+        self.node.mut_store().trim(self.given);
         let number = raft.number();
         self.node.advance_append_async(raft);
 
@@ -476,6 +477,7 @@ impl Group {
             self.node.on_persist_ready(number);
         }
         self.node.mut_store().durable_to(last);
+        self.node.mut_store().trim(self.given);
         if let Some(index) = installed {
             // The library took over the snapshot's members when it came, and has nothing older to apply.
             self.applied_by_raft(index);
@@ -839,5 +841,17 @@ pub(crate) fn change_in(entry: &Entry) -> Result<Option<Membership>, &'static st
 /// Followers would forward what they cannot decide; the owner of a proposal asks the leader itself.
 fn outgoing(mut messages: Vec<Message>) -> Vec<Message> {
     messages.retain(|message| message.get_msg_type() != MessageType::MsgPropose);
+    // Of confirmations in a row the last says it all; for each the leader would tell everybody a new commit index.
+    let confirms = |message: &Message| {
+        let is_one = message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject;
+        is_one.then_some((message.to, message.term))
+    };
+    messages.dedup_by(|later, kept| {
+        let repeats = confirms(later).is_some() && confirms(later) == confirms(kept);
+        if repeats && later.index >= kept.index {
+            std::mem::swap(later, kept);
+        }
+        repeats
+    });
     messages
 }

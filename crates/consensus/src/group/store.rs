@@ -8,11 +8,11 @@ use std::sync::Arc;
 use raft::eraftpb::{self, ConfState, Entry, HardState};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
-use super::Snapshot;
+use super::{MAX_COMMITTED_BYTES, Snapshot};
 use crate::GroupId;
 use crate::log::{Entries, LogError, Recovered};
 
-/// Bytes of durable entries that a group keeps in memory for followers and for itself. Entries that are not yet
+/// Bytes of durable, committed entries that a group keeps in memory for followers. Entries that are not yet
 /// durable are kept whatever their size; what limits them is the number of proposals in flight.
 pub const MAX_CACHED_BYTES: u64 = 1 << 20;
 
@@ -145,13 +145,21 @@ impl Store {
         }
     }
 
-    /// Entries up to `index` can be read back: what is too much for memory is let go.
+    /// Entries up to `index` can be read back.
     pub(super) fn durable_to(&mut self, index: u64) {
         self.durable = self.durable.max(index.min(self.last));
-        while self.tail_bytes > MAX_CACHED_BYTES {
-            let Some(entry) = self.tail.pop_front_if(|entry| entry.index <= self.durable) else {
-                break;
+    }
+
+    /// Lets go of what is too much for memory. Entries behind `given` are needed as soon as they are committed.
+    pub(super) fn trim(&mut self, given: u64) {
+        while let Some(entry) = self.tail.pop_front_if(|entry| {
+            let room = if entry.index <= given {
+                MAX_CACHED_BYTES
+            } else {
+                MAX_COMMITTED_BYTES
             };
+            entry.index <= self.durable && self.tail_bytes > room
+        }) {
             self.tail_bytes -= cost(&entry);
         }
     }
