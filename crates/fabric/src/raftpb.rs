@@ -61,15 +61,16 @@ pub fn check_form(encoded: &Bytes) -> Result<(), RaftpbError> {
 /// Fields that etcd does not know (`commit_term`, `request_snapshot`, the priorities) are left out.
 #[must_use]
 pub fn encode_message(message: &Message) -> Vec<u8> {
-    let entries: usize = message
-        .entries
-        .iter()
-        .map(|entry| wire::bytes_field_len(entry_len(entry)))
-        .sum();
+    message_pieces(message).concat()
+}
+
+/// [`encode_message`] in pieces, among which the data of entries are not copied. The first begins with the message's type.
+#[must_use]
+pub fn message_pieces(message: &Message) -> Vec<Bytes> {
+    let mut pieces = Vec::with_capacity(2 * message.entries.len() + 1);
     let snapshot = message.snapshot.as_ref().map(encode_snapshot);
-    // Nine numbers, most of them small.
-    let scalars = 96 + message.context.len();
-    let mut out = Vec::with_capacity(entries + snapshot.as_ref().map_or(0, Vec::len) + scalars);
+    // A dozen numbers, most of them small.
+    let mut out = Vec::with_capacity(96);
     wire::put_varint(&mut out, 1, message.msg_type as u64);
     wire::put_varint(&mut out, 2, message.to);
     wire::put_varint(&mut out, 3, message.from);
@@ -78,7 +79,8 @@ pub fn encode_message(message: &Message) -> Vec<u8> {
     wire::put_varint(&mut out, 6, message.index);
     for entry in message.entries.iter() {
         wire::put_header(&mut out, 7, entry_len(entry));
-        put_entry(&mut out, entry);
+        put_before_data(&mut out, entry);
+        pieces.extend([std::mem::take(&mut out).into(), entry.data.clone()]);
     }
     wire::put_varint(&mut out, 8, message.commit);
     // Present only when there is one: an empty snapshot means something else to older libraries.
@@ -90,7 +92,8 @@ pub fn encode_message(message: &Message) -> Vec<u8> {
     put_optional(&mut out, 12, &message.context);
     // `vote`, which nobody has used for years and which is written nevertheless.
     wire::put_varint(&mut out, 13, 0);
-    out
+    pieces.push(out.into());
+    pieces
 }
 
 /// Whether encoded bytes are a heartbeat or the answer to one, judged by the type, which etcd's library writes first. `false`
@@ -287,11 +290,14 @@ fn decode_entry(encoded: &Bytes) -> Result<Entry, RaftpbError> {
     Ok(entry)
 }
 
-fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
+/// An entry is this, and then its data.
+fn put_before_data(out: &mut Vec<u8>, entry: &Entry) {
     wire::put_varint(out, 1, entry.entry_type as u64);
     wire::put_varint(out, 2, entry.term);
     wire::put_varint(out, 3, entry.index);
-    put_optional(out, 4, &entry.data);
+    if !entry.data.is_empty() {
+        wire::put_header(out, 4, entry.data.len());
+    }
 }
 
 fn entry_len(entry: &Entry) -> usize {

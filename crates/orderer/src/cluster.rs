@@ -490,11 +490,12 @@ impl Transport {
     }
 
     /// Sends a consensus message. Never blocks: what does not fit into the buffer is lost, as Raft allows.
-    pub fn send(&self, channel: &str, to: u64, payload: &Bytes, metadata: &Bytes) -> Sent {
+    pub fn send(&self, channel: &str, to: u64, payload: &[Bytes], metadata: &Bytes) -> Sent {
         let offered = match self.core.lookup(channel, to) {
             Ok(remote) => {
                 let request = wire::consensus(channel, payload, metadata);
-                if is_heartbeat(payload) && remote.route.heartbeats.offer_where_promised(&request) {
+                let beats = payload.first().is_some_and(|first| is_heartbeat(first));
+                if beats && remote.route.heartbeats.offer_where_promised(&request) {
                     return Sent::Queued;
                 }
                 let offered = remote.consensus.offer(request);

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::{
-    CommittedKind, Group, GroupError, GroupState, Ready, Role, Snapshot, Write, eraftpb,
+    Committed, CommittedKind, Group, GroupError, GroupState, Ready, Role, Snapshot, Write, eraftpb,
 };
 use quorate_fabric::block;
 use quorate_fabric::config::raft_config::{self, RaftOptions};
@@ -157,8 +157,8 @@ pub enum Action {
     Send {
         /// To whom.
         to: u64,
-        /// The Raft message.
-        payload: Bytes,
+        /// The Raft message, in pieces.
+        payload: Vec<Bytes>,
         /// What rides on it.
         metadata: Bytes,
     },
@@ -344,6 +344,8 @@ pub struct Channel {
 
     pub(super) gauges: Gauges,
     pub(super) halted: bool,
+    /// Decided, and left for later by [`Channel::urgent_actions`].
+    unapplied: Vec<Committed>,
     pub(super) out: Vec<Action>,
 }
 
@@ -423,6 +425,7 @@ impl Channel {
                 ..Gauges::default()
             },
             halted: false,
+            unapplied: Vec::new(),
             out: Vec::new(),
             name,
             config,
@@ -580,7 +583,21 @@ impl Channel {
     /// Everything that is to be done now, in order.
     pub fn actions(&mut self) -> Vec<Action> {
         self.pump();
+        while self.has_more_actions() {
+            self.pump();
+        }
         std::mem::take(&mut self.out)
+    }
+
+    /// The first of [`Channel::actions`], which must follow if [`Channel::has_more_actions`]: those that are known before
+    /// decided blocks are signed. Network and disk can work on them meanwhile.
+    pub(super) fn urgent_actions(&mut self) -> Vec<Action> {
+        self.pump();
+        std::mem::take(&mut self.out)
+    }
+
+    pub(super) fn has_more_actions(&self) -> bool {
+        !self.unapplied.is_empty()
     }
 
     fn on_tick(&mut self) {
@@ -733,16 +750,40 @@ impl Channel {
         }
     }
 
-    /// Turns what the group is ready for into actions until it is ready for nothing more.
+    /// Applies what was left for later, and turns what the group is ready for into actions, until it is ready for nothing more
+    /// or something is decided.
     fn pump(&mut self) {
-        while !self.halted {
-            self.order_what_waits();
-            match self.group.ready() {
-                Ok(Some(ready)) => self.react(ready),
-                Ok(None) => return,
-                Err(error) => return self.group_failed(&error),
+        self.apply_decided();
+        while self.unapplied.is_empty() && self.turn() {}
+        if self.decided_blocks() > 0 && self.is_open() {
+            // Their places in flight are free already.
+            self.turn();
+        }
+    }
+
+    /// Whether the group was ready for something.
+    fn turn(&mut self) -> bool {
+        if self.halted {
+            return false;
+        }
+        self.order_what_waits();
+        match self.group.ready() {
+            Ok(Some(ready)) => {
+                self.react(ready);
+                true
+            }
+            Ok(None) => false,
+            Err(error) => {
+                self.group_failed(&error);
+                false
             }
         }
+    }
+
+    /// Blocks that are decided and not applied yet.
+    pub(super) fn decided_blocks(&self) -> usize {
+        let is_block = |entry: &&Committed| matches!(entry.kind, CommittedKind::Data(_));
+        self.unapplied.iter().filter(is_block).count()
     }
 
     fn react(&mut self, ready: Ready) {
@@ -766,7 +807,11 @@ impl Channel {
         if let Some(snapshot) = ready.snapshot {
             self.take_in(&snapshot);
         }
-        for committed in ready.committed {
+        self.unapplied.extend(ready.committed);
+    }
+
+    fn apply_decided(&mut self) {
+        for committed in std::mem::take(&mut self.unapplied) {
             if self.halted {
                 return;
             }
@@ -822,7 +867,7 @@ impl Channel {
         for message in messages {
             let to = message.to;
             let snapshot = message.msg_type == eraftpb::MessageType::MsgSnapshot;
-            let payload = Bytes::from(raftpb::encode_message(&message));
+            let payload = raftpb::message_pieces(&message);
             let metadata = self.activity.take(to);
             self.out.push(Action::Send {
                 to,

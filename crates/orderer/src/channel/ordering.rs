@@ -24,6 +24,7 @@ use prost::Message as _;
 use quorate_consensus::{GroupError, GroupState, Membership};
 use quorate_fabric::config::BatchSize;
 use quorate_fabric::envelope::RawEnvelope;
+use quorate_fabric::proto::common::Block;
 use tracing::{debug, info, warn};
 
 use self::forwarding::{Forwarding, Waiting};
@@ -192,11 +193,17 @@ impl Channel {
         std::mem::take(&mut self.ordering.fill_durations)
     }
 
+    /// Of the blocks that we have proposed. While we serve, all that are decided are ours.
+    fn undecided(&self) -> usize {
+        let proposed = self.ordering.in_flight.len();
+        proposed.saturating_sub(self.decided_blocks())
+    }
+
     /// Whether we lead and another message may be ordered now.
-    fn is_open(&self) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         let limit = usize::try_from(self.options.max_inflight_blocks).unwrap_or(usize::MAX);
         !self.succession.hands_over()
-            && self.ordering.in_flight.len() < limit
+            && self.undecided() < limit
             && self.ordering.leading.as_ref().is_some_and(|leading| {
                 leading.tip.is_some()
                     && !leading.config_in_flight
@@ -574,7 +581,8 @@ impl Channel {
 
     /// Proposes the next block. Gives the items back if Raft does not take it; then we do not serve until the next
     /// tick, nor before everything that it took is decided, and begin again there.
-    fn propose(&mut self, envelopes: Vec<Bytes>, items: Vec<Item>) -> Option<Vec<Item>> {
+    fn propose(&mut self, envelopes: Vec<Bytes>, mut items: Vec<Item>) -> Option<Vec<Item>> {
+        let undecided = self.undecided();
         let Some(Leading {
             term,
             tip: Some(tip),
@@ -587,9 +595,11 @@ impl Channel {
         let block = tip.propose(envelopes);
         let (number, hash) = (tip.number, tip.hash);
         info!(target: LOG, channel = %self.name, node = self.raft_id,
-            "Created block [{number}], there are {} blocks in flight", self.ordering.in_flight.len());
-        match self.group.propose(Bytes::from(block.encode_to_vec())) {
+            "Created block [{number}], there are {undecided} blocks in flight");
+        let encoded = Bytes::from(block.encode_to_vec());
+        match self.group.propose(encoded.clone()) {
             Ok(()) => {
+                share(encoded, &mut items);
                 self.ordering.in_flight.push_back(InFlight {
                     term,
                     number,
@@ -758,5 +768,13 @@ impl Channel {
         for ticket in tickets {
             self.unavailable(ticket, STOPPED);
         }
+    }
+}
+
+/// Lets messages refer to their copies in the block that was made of them, so that the buffers in which they came can go.
+fn share(block: Bytes, items: &mut [Item]) {
+    let block = Block::decode(block).expect("the bytes were encoded from a block");
+    for (item, copy) in items.iter_mut().zip(block.data.unwrap_or_default().data) {
+        item.envelope = RawEnvelope::decode(copy).expect("the bytes are those of an envelope");
     }
 }

@@ -18,7 +18,8 @@ use quorate_consensus::{GroupId, Log};
 use quorate_fabric::config::CreatedChannel;
 use quorate_fabric::raftpb::is_heartbeat;
 use quorate_identity::UnixTime;
-use quorate_runtime::{Clock, Tasks};
+use quorate_runtime::tasks::{blocking, chain};
+use quorate_runtime::{Clock, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
@@ -52,6 +53,10 @@ const MAX_MESSAGES_AT_ONCE: usize = 64;
 /// The longest heartbeat that may wait for the next tick, in bytes. Of each consenter one does.
 const MAX_WAITING_HEARTBEAT_BYTES: usize = 4096;
 
+/// Bytes of blocks after which the chain is synced beside the channel's work. A snapshot has to wait for the rest, and all
+/// consenters take it at the same block: with all of `SnapshotIntervalSize` to write, the channel would stand still.
+const SYNC_AHEAD_BYTES: usize = 1 << 20;
+
 /// How often the transport is asked what it has found out about the other consenters.
 const ASK_EVERY: Duration = Duration::from_millis(200);
 
@@ -63,8 +68,8 @@ pub trait Peers: Send + Sync + 'static {
     /// Replaces who they are; this orderer is among them.
     fn connect(&self, members: Vec<Member>);
 
-    /// Sends a consensus message, or loses it. Never blocks.
-    fn send(&self, to: u64, payload: Bytes, metadata: Bytes);
+    /// Sends a consensus message, given in pieces, or loses it. Never blocks.
+    fn send(&self, to: u64, payload: Vec<Bytes>, metadata: Bytes);
 
     /// Keeps a connection to that consenter; resolves when none could be had for as long as `patience`.
     fn lost(&self, id: u64, patience: Duration) -> BoxFuture<'static, ()>;
@@ -362,6 +367,8 @@ pub fn start(start: Start, tasks: &Tasks) -> Result<ChannelHandle, SetupError> {
         tickets: HashMap::new(),
         next_ticket: 0,
         forwards: FuturesUnordered::new(),
+        unsynced: 0,
+        syncing: None,
         fetching: None,
         suspecting: None,
         watching: None,
@@ -383,12 +390,22 @@ pub fn start(start: Start, tasks: &Tasks) -> Result<ChannelHandle, SetupError> {
     Ok(ChannelHandle { shared })
 }
 
+/// The outcome of the work; never, if there is none.
+async fn if_any<F: Future>(work: Option<F>) -> F::Output {
+    match work {
+        Some(work) => work.await,
+        None => std::future::pending().await,
+    }
+}
+
 fn now(clock: &Clock) -> Now {
     Now {
         monotonic: clock.monotonic(),
         wall: UnixTime(clock.now_seconds()),
     }
 }
+
+type Syncing = BoxFuture<'static, Result<(), String>>;
 
 struct Fetching {
     last: u64,
@@ -417,6 +434,9 @@ struct Shell {
     tickets: HashMap<Ticket, oneshot::Sender<Answer>>,
     next_ticket: u64,
     forwards: FuturesUnordered<BoxFuture<'static, (ForwardId, Result<(), ForwardError>)>>,
+    /// Bytes of blocks that were appended since the last sync was asked for.
+    unsynced: usize,
+    syncing: Option<Syncing>,
     fetching: Option<Fetching>,
     suspecting: Option<BoxFuture<'static, Option<Belonging>>>,
     /// The leader, and the end of its connection.
@@ -441,7 +461,7 @@ impl Shell {
         mut messages: mpsc::Receiver<(u64, Bytes, Bytes)>,
         mut inquiries: mpsc::Receiver<Inquiry>,
         mut done: mpsc::UnboundedReceiver<Done>,
-        shutdown: quorate_runtime::Shutdown,
+        shutdown: Shutdown,
     ) {
         // They grow with use: most of a thousand channels are idle.
         let mut submitted = Vec::new();
@@ -470,18 +490,9 @@ impl Shell {
             }
             let deadline = self.core.deadline();
             let wait = deadline.saturating_sub(self.clock.monotonic());
-            let fetched = async {
-                match &mut self.fetching {
-                    Some(fetching) => (&mut fetching.work).await,
-                    None => std::future::pending().await,
-                }
-            };
-            let suspected = async {
-                match &mut self.suspecting {
-                    Some(suspecting) => suspecting.await,
-                    None => std::future::pending().await,
-                }
-            };
+            let fetched = if_any(self.fetching.as_mut().map(|fetching| &mut fetching.work));
+            let suspected = if_any(self.suspecting.as_mut());
+            let synced = if_any(self.syncing.as_mut());
             let lost = async {
                 match &mut self.watching {
                     Some((leader, lost)) => {
@@ -549,6 +560,13 @@ impl Shell {
                     // A leader answers many at once, and each is not worth a turn of its own.
                     while let Some(Some((id, result))) = self.forwards.next().now_or_never() {
                         self.tell(Event::Forwarded(id, result));
+                    }
+                }
+                outcome = synced => {
+                    self.syncing = None;
+                    if let Err(reason) = outcome {
+                        self.halted.send_replace(Some(self.store_failed(&reason)));
+                        break;
                     }
                 }
                 blocks = fetched => {
@@ -657,9 +675,24 @@ impl Shell {
     ///
     /// # Errors
     /// Why the channel has to stop.
-    async fn perform(&mut self, shutdown: &quorate_runtime::Shutdown) -> Result<(), Stop> {
+    async fn perform(&mut self, shutdown: &Shutdown) -> Result<(), Stop> {
+        let urgent = self.core.urgent_actions();
+        self.perform_these(urgent, shutdown).await?;
+        if self.core.has_more_actions() {
+            // The tasks that send were woken on this thread.
+            tokio::task::yield_now().await;
+            let rest = self.core.actions();
+            self.perform_these(rest, shutdown).await?;
+        }
+        Ok(())
+    }
+
+    async fn perform_these(
+        &mut self,
+        actions: Vec<Action>,
+        shutdown: &Shutdown,
+    ) -> Result<(), Stop> {
         let mut halt = None;
-        let actions = self.core.actions();
         // Before anybody hears of a leader: with one, and a whole log, this orderer is ready.
         let has_forgotten = self.core.has_forgotten();
         self.has_forgotten.store(has_forgotten, Ordering::Release);
@@ -668,7 +701,11 @@ impl Shell {
                 Action::Append(block) => {
                     // Writing to the file cache takes far less time than giving the work away would.
                     if let Err(failure) = self.store.append(&block) {
-                        return Err(Stop::Halted(self.store_failed(&failure)));
+                        return Err(Stop::Halted(self.store_failed(&chain(&failure))));
+                    }
+                    self.unsynced += block.encoded().len();
+                    if self.unsynced >= SYNC_AHEAD_BYTES && self.syncing.is_none() {
+                        self.syncing = Some(self.sync());
                     }
                 }
                 Action::CreateChannel(created) => {
@@ -681,10 +718,7 @@ impl Shell {
                 }
                 Action::Compare { number, hash } => {
                     let store = self.store.clone();
-                    let read =
-                        quorate_runtime::tasks::blocking("comparison of a block", move || {
-                            store.read(number)
-                        });
+                    let read = blocking("comparison of a block", move || store.read(number));
                     // One that was pruned cannot be compared, and one that is damaged says so to whoever wants it.
                     if let Ok(Ok(Some(stored))) = read.await
                         && *stored.header_hash() != hash
@@ -697,17 +731,8 @@ impl Shell {
                     }
                 }
                 Action::SyncBlocks => {
-                    let store = self.store.clone();
-                    match quorate_runtime::tasks::blocking("sync of blocks", move || store.sync())
-                        .await
-                    {
-                        Ok(Ok(_)) => {}
-                        Ok(Err(failure)) => {
-                            return Err(Stop::Halted(self.store_failed(&failure)));
-                        }
-                        Err(failure) => {
-                            return Err(Stop::Halted(Halt::Failed(failure.to_string())));
-                        }
+                    if let Err(reason) = self.sync().await {
+                        return Err(Stop::Halted(self.store_failed(&reason)));
                     }
                 }
                 Action::Persist { number, write } => {
@@ -737,10 +762,7 @@ impl Shell {
                 Action::SaveSnapshot(snapshot) => {
                     let files = self.snapshots.clone();
                     let started = self.clock.monotonic();
-                    let saved = quorate_runtime::tasks::blocking("snapshot file", move || {
-                        files.save(&snapshot)
-                    })
-                    .await;
+                    let saved = blocking("snapshot file", move || files.save(&snapshot)).await;
                     let spent = self.clock.monotonic().saturating_sub(started);
                     self.metrics
                         .etcd
@@ -819,11 +841,21 @@ impl Shell {
         })
     }
 
-    fn store_failed(&self, failure: &crate::store::StoreError) -> Halt {
-        let reason = quorate_runtime::tasks::chain(failure);
+    /// Makes the blocks durable that were appended so far.
+    fn sync(&mut self) -> Syncing {
+        self.unsynced = 0;
+        let store = self.store.clone();
+        Box::pin(async move {
+            let synced = blocking("sync of blocks", move || store.sync()).await;
+            let synced = synced.map_err(|failure| failure.to_string())?;
+            synced.map(drop).map_err(|failure| chain(&failure))
+        })
+    }
+
+    fn store_failed(&self, reason: &str) -> Halt {
         error!(target: LOG, channel = %self.name, node = self.core.raft_id(),
             "The channel stops: its blocks cannot be written: {reason}");
-        Halt::Failed(reason)
+        Halt::Failed(reason.to_owned())
     }
 }
 

@@ -119,13 +119,6 @@ impl Link {
     pub(crate) fn is_closed(&self) -> bool {
         self.requests.is_closed()
     }
-
-    /// A gRPC client on this connection, with messages of at most `limit` bytes.
-    pub(crate) fn grpc(&self, limit: usize) -> tonic::client::Grpc<Self> {
-        tonic::client::Grpc::new(self.clone())
-            .max_decoding_message_size(limit)
-            .max_encoding_message_size(limit)
-    }
 }
 
 /// The part of a connection that moves its bytes; somebody must await it.

@@ -20,8 +20,12 @@ use quorate_runtime::metrics::IntGauge;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, interval_at, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
+use tonic::body::Body;
+use tonic::client::Grpc;
+use tonic::codegen::http::Request;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataValue;
+use tower::util::MapRequest;
 
 use super::connection::{Connection, LOG, Unconnected};
 use super::expiry::ExpiryWatch;
@@ -29,7 +33,7 @@ use super::{Wiring, wire};
 use crate::checks::Refusal;
 use crate::listener::go_duration;
 use crate::metrics::{self, Timing};
-use crate::raw::RawCodec;
+use crate::raw::{self, RawCodec};
 
 const STEP: &str = "/orderer.Cluster/Step";
 /// The longest answer of another orderer on a Step stream, in bytes: a status, and a line of text.
@@ -228,7 +232,8 @@ impl OfStream {
 }
 
 struct Item {
-    request: Bytes,
+    /// In pieces.
+    request: Vec<Bytes>,
     queued: Instant,
     /// Who waits for the answer.
     waits: Option<oneshot::Sender<Result<(), Refusal>>>,
@@ -260,7 +265,7 @@ impl Lane {
     ///
     /// # Errors
     /// Something was lost: this message, or earlier ones of a stream that ended since the last call.
-    pub(super) fn offer(&self, request: Bytes) -> Result<(), SendError> {
+    pub(super) fn offer(&self, request: Vec<Bytes>) -> Result<(), SendError> {
         let mut slot = lock(&self.slot);
         let (open, lost) = self.open(&mut slot)?;
         let item = Item {
@@ -290,13 +295,13 @@ impl Lane {
     }
 
     /// Queues a message if the other side has promised to take it here, and there is room; the answer is whether.
-    pub(super) fn offer_where_promised(&self, request: &Bytes) -> bool {
+    pub(super) fn offer_where_promised(&self, request: &[Bytes]) -> bool {
         let mut slot = lock(&self.slot);
         let Ok((open, _)) = self.open(&mut slot) else {
             return false;
         };
         let item = Item {
-            request: request.clone(),
+            request: request.to_vec(),
             queued: Instant::now(),
             waits: None,
         };
@@ -339,7 +344,7 @@ impl Lane {
         }
         let (waits, answer) = oneshot::channel();
         let item = Item {
-            request,
+            request: vec![request],
             queued: Instant::now(),
             waits: Some(waits),
         };
@@ -517,13 +522,16 @@ impl Worker {
             }),
             aborted: Box::pin(self.aborted.clone().cancelled_owned()),
         };
-        let mut client = link.grpc(self.wiring.options.max_message_size);
+        // The gRPC library makes the call and reads the answers; what is sent is framed by us.
+        let mut body = raw::body(outgoing, self.wiring.options.max_message_size);
+        let with_body = move |request: Request<Body>| request.map(|_| std::mem::take(&mut body));
+        let mut client = Grpc::new(MapRequest::new(link.clone(), with_body));
         let answers = async {
             if let Err(error) = client.ready().await {
                 return format!("cannot open a stream: {error}").into();
             }
             let path = PathAndQuery::from_static(STEP);
-            let mut request = tonic::Request::new(outgoing);
+            let mut request = tonic::Request::new(futures::stream::empty());
             let asked = self.label.kind.asks_for();
             if let Some(asked) = asked {
                 let value = MetadataValue::from_static(asked);
@@ -621,9 +629,9 @@ struct Outgoing {
 }
 
 impl Stream for Outgoing {
-    type Item = Bytes;
+    type Item = Vec<Bytes>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if self.aborted.as_mut().poll(cx).is_ready() {
             return Poll::Ready(None);
         }

@@ -288,7 +288,11 @@ pub(crate) fn raft(text: &str) -> Bytes {
 /// Sends until nothing is known to be lost.
 async fn insist(node: &Node, to: u64, payload: &Bytes) {
     let sending = async {
-        while node.transport.send("fixture", to, payload, &Bytes::new()) != Sent::Queued {
+        while node
+            .transport
+            .send("fixture", to, std::slice::from_ref(payload), &Bytes::new())
+            != Sent::Queued
+        {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -315,7 +319,9 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
             wire::Step::Consensus {
                 payload, metadata, ..
             } => {
-                let sent = left.transport.send("fixture", 2, &payload, &metadata);
+                let sent =
+                    left.transport
+                        .send("fixture", 2, std::slice::from_ref(&payload), &metadata);
                 assert_eq!(sent, Sent::Queued);
                 consensus.push(Got::Consensus("fixture".to_owned(), 1, payload, metadata));
             }
@@ -438,7 +444,8 @@ async fn channels_share_a_connection_and_forgotten_ones_end() {
         let channel = format!("channel{index}");
         left.transport.configure(&channel, &members);
         right.transport.configure(&channel, &members);
-        left.transport.send(&channel, 2, &raft("x"), &Bytes::new());
+        left.transport
+            .send(&channel, 2, &[raft("x")], &Bytes::new());
     }
     for _ in 0..200 {
         right.next().await;
@@ -475,7 +482,7 @@ async fn channels_share_a_connection_and_forgotten_ones_end() {
     timeout(PATIENCE, closed).await.unwrap();
     assert_eq!(
         left.transport
-            .send("channel7", 2, &raft("x"), &Bytes::new()),
+            .send("channel7", 2, &[raft("x")], &Bytes::new()),
         Sent::Lost
     );
 }
@@ -492,7 +499,7 @@ async fn heartbeats_of_all_channels_share_a_stream_that_no_refusal_ends() {
     let none = Bytes::new();
     let shared = |channel: &str| {
         let remote = left.transport.core.lookup(channel, 2).unwrap();
-        let request = wire::consensus(channel, &heartbeat, &none);
+        let request = consensus_request(channel, &heartbeat, &none);
         remote.route.heartbeats.offer_where_promised(&request)
     };
     let promised = async {
@@ -549,7 +556,8 @@ async fn a_thousand_idle_channels_are_entries_in_a_table() {
     );
     for index in 0..1000 {
         let channel = format!("channel{index}");
-        left.transport.send(&channel, 3, &raft("x"), &Bytes::new());
+        left.transport
+            .send(&channel, 3, &[raft("x")], &Bytes::new());
     }
     let settled = async {
         while left.tasks.running().len() > before.len() {
@@ -578,7 +586,11 @@ async fn a_consenter_that_babbles_after_the_handshake_is_dropped() {
     let members = members([left.address, address, nowhere()]);
     left.transport.configure("fixture", &members);
     let lost = async {
-        while left.transport.send("fixture", 2, &raft("x"), &Bytes::new()) != Sent::Lost {
+        while left
+            .transport
+            .send("fixture", 2, &[raft("x")], &Bytes::new())
+            != Sent::Lost
+        {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -593,7 +605,7 @@ async fn a_consenter_that_babbles_after_the_handshake_is_dropped() {
     let ended = async { while let Ok(1..) = tls.read(&mut [0; 4096]).await {} };
     timeout(PATIENCE, ended).await.unwrap();
     // Others are served.
-    let request = wire::consensus("fixture", &raft("served"), &Bytes::new());
+    let request = consensus_request("fixture", &raft("served"), &Bytes::new());
     let call = step(left.address, Some(orderer(1)), vec![request]);
     tokio::select! {
         ended = call => panic!("{ended:?}"),
@@ -616,7 +628,7 @@ async fn step(
     });
     let requests = stream::iter(requests);
     let open = futures::StreamExt::chain(requests, stream::pending());
-    let mut grpc = link.grpc(1 << 20);
+    let mut grpc = tonic::client::Grpc::new(link.clone());
     grpc.ready().await.unwrap();
     let path = PathAndQuery::from_static("/orderer.Cluster/Step");
     let answers = grpc
@@ -642,7 +654,7 @@ async fn who_is_removed_gets_the_last_messages_and_is_told_when_it_calls() {
     let told = async {
         while right
             .transport
-            .send("fixture", 1, &raft("x"), &Bytes::new())
+            .send("fixture", 1, &[raft("x")], &Bytes::new())
             != Sent::Disowned
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -716,7 +728,7 @@ async fn strangers_may_not_send_much() {
     let node = Setup::new(0).start().await;
     node.transport
         .configure("fixture", &members([nowhere(); 3]));
-    let long = wire::consensus("fixture", &Bytes::from(vec![7; 100_000]), &Bytes::new());
+    let long = consensus_request("fixture", &Bytes::from(vec![7; 100_000]), &Bytes::new());
     let call = step(node.address, Some(orderer(4)), vec![long]);
     let status = timeout(PATIENCE, call).await.unwrap().unwrap_err();
     assert_eq!(status.code(), tonic::Code::OutOfRange, "{status}");
@@ -734,7 +746,7 @@ async fn an_orderer_that_comes_back_is_found_again() {
     let noticed = async {
         while left
             .transport
-            .send("fixture", 2, &raft("lost"), &Bytes::new())
+            .send("fixture", 2, &[raft("lost")], &Bytes::new())
             != Sent::Lost
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -748,7 +760,7 @@ async fn an_orderer_that_comes_back_is_found_again() {
     let back = async {
         loop {
             left.transport
-                .send("fixture", 2, &raft("after"), &Bytes::new());
+                .send("fixture", 2, &[raft("after")], &Bytes::new());
             match right.got.try_recv() {
                 Ok(Got::Consensus(_, 1, payload, _)) if payload == "after" => break,
                 _ => tokio::time::sleep(Duration::from_millis(10)).await,
@@ -810,7 +822,10 @@ async fn a_full_queue_gives_the_stream_up() {
     let left = setup.start().await;
     let members = members([left.address, silent.local_addr().unwrap(), nowhere()]);
     left.transport.configure("fixture", &members);
-    let send = || left.transport.send("fixture", 2, &raft("x"), &Bytes::new());
+    let send = || {
+        left.transport
+            .send("fixture", 2, &[raft("x")], &Bytes::new())
+    };
     for _ in 0..5 {
         assert_eq!(send(), Sent::Queued);
     }
@@ -1003,7 +1018,7 @@ async fn a_new_root_counts_without_a_restart() {
     let met = async {
         loop {
             left.transport
-                .send("fixture", 2, &raft("new"), &Bytes::new());
+                .send("fixture", 2, &[raft("new")], &Bytes::new());
             match right.got.try_recv() {
                 Ok(_) => break,
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
@@ -1054,7 +1069,7 @@ async fn a_rotated_consenter_is_known_by_both_keys_until_it_shows_the_new_one() 
     let arrived = Got::Consensus("fixture".to_owned(), 1, raft("to it"), Bytes::new());
     assert_eq!(right.next().await, arrived);
     let request = || {
-        vec![super::wire::consensus(
+        vec![consensus_request(
             "fixture",
             &raft("from it"),
             &Bytes::new(),
@@ -1115,7 +1130,7 @@ async fn a_consenter_with_a_new_certificate_as_server_alone_is_to_show_it() {
     let back = async {
         while right.got.try_recv().is_err() {
             left.transport
-                .send("fixture", 3, &raft("to it"), &Bytes::new());
+                .send("fixture", 3, &[raft("to it")], &Bytes::new());
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -1216,4 +1231,9 @@ async fn garbage_and_silence_on_the_cluster_port_disturb_nobody() {
     }
     insist(&left, 2, &raft("served")).await;
     assert!(matches!(right.next().await, Got::Consensus(_, 1, payload, _) if payload == "served"));
+}
+
+fn consensus_request(channel: &str, payload: &Bytes, metadata: &Bytes) -> Bytes {
+    let pieces = wire::consensus(channel, std::slice::from_ref(payload), metadata);
+    pieces.concat().into()
 }

@@ -122,16 +122,19 @@ fn text(bytes: &Bytes) -> Result<String, Malformed> {
     }
 }
 
-/// The encoded request that carries a consensus message.
-pub(super) fn consensus(channel: &str, payload: &Bytes, metadata: &Bytes) -> Bytes {
-    let inner =
-        field_length(channel.len()) + field_length(payload.len()) + field_length(metadata.len());
-    let mut target = BytesMut::with_capacity(inner + 16);
-    head(&mut target, 1, inner);
+/// The encoded request that carries a consensus message. Both are in pieces, so that blocks are not copied.
+pub(super) fn consensus(channel: &str, payload: &[Bytes], metadata: &Bytes) -> Vec<Bytes> {
+    let length = payload.iter().map(Bytes::len).sum();
+    let around = field_length(channel.len()) + field_length(metadata.len());
+    let mut target = BytesMut::with_capacity(around + 16);
+    head(&mut target, 1, around + field_length(length));
     field(&mut target, 1, channel.as_bytes());
-    field(&mut target, 2, payload);
+    if length > 0 {
+        head(&mut target, 2, length);
+    }
+    let before = target.split().freeze();
     field(&mut target, 3, metadata);
-    target.freeze()
+    [&[before], payload, &[target.freeze()]].concat()
 }
 
 /// The encoded request that forwards a transaction.
@@ -295,7 +298,7 @@ mod tests {
                     channel,
                     payload,
                     metadata,
-                } => consensus(&channel, &payload, &metadata),
+                } => consensus(&channel, &[payload], &metadata).concat().into(),
                 Step::Submit {
                     channel,
                     last_validation_seq,
@@ -374,7 +377,7 @@ mod tests {
                     metadata: metadata.clone().into(),
                 },
             ));
-            prop_assert_eq!(&consensus(&channel, &payload.clone().into(), &metadata.clone().into())[..], &wanted[..]);
+            prop_assert_eq!(&consensus(&channel, &[payload.clone().into()], &metadata.clone().into()).concat()[..], &wanted[..]);
             let envelope = common::Envelope { payload: payload.into(), signature: metadata.into() };
             let encoded = Bytes::from(envelope.encode_to_vec());
             let wanted = request(orderer::step_request::Payload::SubmitRequest(orderer::SubmitRequest {

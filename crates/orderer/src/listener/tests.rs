@@ -203,7 +203,7 @@ async fn stopping_ends_connections_and_frees_the_port() {
 async fn without_tls_it_is_plain_http2() {
     let (address, tasks, _) = start(ListenerOptions::default()).await;
     let link = connect(address, None, &tasks).await.unwrap();
-    let mut client = link.grpc(1024);
+    let mut client = tonic::client::Grpc::new(link.clone());
     client.ready().await.unwrap();
     let path = tonic::codegen::http::uri::PathAndQuery::from_static("/no.Such/Method");
     let request = tonic::Request::new(bytes::Bytes::new());

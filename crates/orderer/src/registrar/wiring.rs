@@ -31,7 +31,7 @@ impl Peers for ChannelPeers {
         self.transport.configure(&self.channel, &members);
     }
 
-    fn send(&self, to: u64, payload: Bytes, metadata: Bytes) {
+    fn send(&self, to: u64, payload: Vec<Bytes>, metadata: Bytes) {
         // Raft repeats what matters, and the transport has counted the loss.
         let sent = self.transport.send(&self.channel, to, &payload, &metadata);
         if sent == Sent::Disowned {

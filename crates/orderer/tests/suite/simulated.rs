@@ -786,6 +786,7 @@ impl World {
                     payload,
                     metadata,
                 } => {
+                    let payload = Bytes::from(payload.concat());
                     if self.is_cut(id, to) || self.dice.chance(self.loss) {
                         continue;
                     }
