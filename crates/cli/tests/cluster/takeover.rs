@@ -83,6 +83,10 @@ async fn takeovers(end: impl AsyncFn(&mut Orderer), why: &str) {
     books.extend(probes);
     println!("served after {times:?}");
     judge(&network, &all, &books).await;
+    assert!(
+        times.iter().all(|time| *time <= rules.takeover()),
+        "{times:?}"
+    );
     // The machine may be busy; not all of the time.
     assert!(times.iter().any(|time| *time < TIME_OUT), "{times:?}");
 }

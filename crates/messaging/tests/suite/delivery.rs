@@ -406,6 +406,26 @@ async fn a_peer_that_returns_elsewhere_is_not_kept_waiting_by_the_address_that_h
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_returns_at_a_new_address_is_not_looked_for_at_the_old_ones() {
+    let never = |options: &mut quorate_messaging::Options| options.connect_timeout = 100 * PATIENCE;
+    let (a, b) = (Party::start_with("PartyA", never), Party::start("PartyB"));
+    let silent = TcpListener::bind(support::localhost()).await.unwrap();
+    a.knows_at(
+        &b.name,
+        &[silent.local_addr().unwrap(), support::free_address()],
+    );
+    a.send_many(&b.name, 1);
+    until("the second address has refused", || async {
+        a.last_error(&b.name).contains("cannot connect")
+    })
+    .await;
+    a.knows(&b);
+    b.knows(&a);
+    b.send_many(&a.name, 1);
+    a.settled(&b.name).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_without_address_is_waited_for() {
     let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
     a.send_many(&b.name, 1);
