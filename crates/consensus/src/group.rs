@@ -73,9 +73,9 @@ pub struct Group {
     standing_changed: bool,
     /// Ticks of silence that are left to a member that joins.
     silence: usize,
-    /// The highest commit index that leaders have told a member which does not remember: so far it has to catch up. Unknown
-    /// after a restart on the way.
-    goal: Option<u64>,
+    /// Of a member that does not remember: the newest leader's term, and the index that it must catch up to under that leader.
+    /// Unknown after a restart on the way.
+    goal: Option<(u64, u64)>,
     /// What the group was born with and has to write first.
     birth: Option<Write>,
     /// The number of the latest ready.
@@ -130,7 +130,7 @@ impl Group {
             if self.standing == Standing::Joining {
                 self.silence = self.silence.saturating_sub(1);
                 if self.silence == 0 {
-                    // Nobody is there to learn from: then every vote is needed.
+                    // No leader has shown that it confirmed anything, and its vote may be needed.
                     self.stand(Standing::Whole);
                 }
             }
@@ -212,15 +212,33 @@ impl Group {
                     last,
                 };
                 self.stand(Standing::Forgotten);
-                self.goal = self.goal.max(Some(message.commit));
+                self.goal = self.goal.max(Some((message.term, message.commit)));
                 self.admit_loss(message, last);
                 return Err(lost);
             }
-            // Other heartbeats say nothing of the goal: their commit index is cut to what we have.
+            // Other heartbeats say nothing of the goal: their commit index is cut to what we have. A leader who thinks
+            // that we have everything sends nothing else, unless we claim to lack an entry.
+            MessageType::MsgHeartbeat
+                if message.term >= raft.term
+                    && self.has_forgotten()
+                    && self.goal.is_none()
+                    && raft.raft_log.committed == last =>
+            {
+                self.admit_loss(message, last.saturating_sub(1));
+                return Ok(());
+            }
             MessageType::MsgAppend
                 if message.term >= raft.term && self.standing != Standing::Whole =>
             {
-                self.goal = self.goal.max(Some(message.commit));
+                // What the leader takes us to have we may have confirmed, and it may yet be committed for that.
+                let assumed = if message.index > last {
+                    message.index
+                } else {
+                    0
+                };
+                self.goal = self
+                    .goal
+                    .max(Some((message.term, message.commit.max(assumed))));
             }
             MessageType::MsgAppendResponse
                 if leads && message.reject && message.term == raft.term =>
@@ -659,7 +677,7 @@ impl Group {
         !self.silent()
     }
 
-    /// Whether this member's log lacks what it once confirmed, and no leader has given it back yet. Nothing is committed with
+    /// Whether this member's log lacks what it once confirmed, and no leader has given it back yet. Nobody is elected with
     /// its help until then. Who joins has forgotten nothing.
     pub fn has_forgotten(&self) -> bool {
         self.standing == Standing::Forgotten
@@ -729,7 +747,7 @@ impl Group {
         }
         let raft = &self.node.raft;
         let committed = raft.raft_log.committed;
-        let arrived = committed > 0 && self.goal.is_some_and(|goal| goal <= committed);
+        let arrived = committed > 0 && self.goal.is_some_and(|(_, index)| index <= committed);
         // Whatever was committed in earlier terms stands before an entry of this leader's own term.
         if raft.leader_id != 0 && arrived && raft.commit_to_current_term() {
             self.stand(Standing::Whole);
@@ -766,9 +784,19 @@ impl Group {
         if refusal.reject_hint >= progress.matched {
             return;
         }
-        progress.matched = 0;
+        let confirmed = std::mem::take(&mut progress.matched);
         progress.become_probe();
         progress.next_idx = refusal.reject_hint + 1;
+        // The member need not know of its loss, and no later heartbeat would prove it.
+        let raft = &mut self.node.raft;
+        raft.msgs.push(Message {
+            msg_type: MessageType::MsgHeartbeat,
+            from: self.options.id,
+            to: refusal.from,
+            term: refusal.term,
+            commit: confirmed.min(raft.r.raft_log.committed),
+            ..Default::default()
+        });
     }
 
     fn stand(&mut self, standing: Standing) {

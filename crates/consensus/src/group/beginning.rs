@@ -207,7 +207,7 @@ impl Group {
             node,
             standing,
             standing_changed: false,
-            goal: birth.is_some().then_some(0),
+            goal: birth.is_some().then_some((0, 0)),
             birth,
             number: 0,
             unwritten: VecDeque::new(),

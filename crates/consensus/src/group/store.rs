@@ -150,7 +150,8 @@ impl Store {
         self.durable = self.durable.max(index.min(self.last));
     }
 
-    /// Lets go of what is too much for memory. Entries behind `given` are needed as soon as they are committed.
+    /// Lets go of what is too much for memory. Entries after `given` are needed as soon as they are committed, and
+    /// have more room.
     pub(super) fn trim(&mut self, given: u64) {
         while let Some(entry) = self.tail.pop_front_if(|entry| {
             let room = if entry.index <= given {

@@ -23,8 +23,8 @@ struct Cluster {
     nodes: BTreeMap<u64, Node>,
     mail: VecDeque<Message>,
     cut: Vec<u64>,
-    /// Messages with entries from this index on are lost.
-    lost_from: u64,
+    /// Which messages are lost besides.
+    loses: Box<dyn Fn(&Message) -> bool>,
 }
 
 fn options(id: u64) -> Options {
@@ -48,7 +48,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             mail: VecDeque::new(),
             cut: Vec::new(),
-            lost_from: u64::MAX,
+            loses: Box::new(|_| false),
         };
         for &id in members {
             let log = Log::in_memory();
@@ -76,6 +76,13 @@ impl Cluster {
     fn join(&mut self, id: u64) {
         let log = Log::in_memory();
         let group = Group::join(group_id(id), options(id), Arc::new(log.clone())).unwrap();
+        self.add(id, group, log);
+    }
+
+    fn restart(&mut self, id: u64) {
+        let log = self.nodes[&id].log.clone();
+        let found = log.recover(group_id(id)).unwrap().unwrap();
+        let group = Group::recover(found, options(id), 0, Arc::new(log.clone())).unwrap();
         self.add(id, group, log);
     }
 
@@ -111,11 +118,10 @@ impl Cluster {
             }
             while let Some(message) = self.mail.pop_front() {
                 busy = true;
-                let lost = message
-                    .entries
-                    .iter()
-                    .any(|entry| entry.index >= self.lost_from);
-                if lost || self.cut.contains(&message.to) || self.cut.contains(&message.from) {
+                if (self.loses)(&message)
+                    || self.cut.contains(&message.to)
+                    || self.cut.contains(&message.from)
+                {
                     continue;
                 }
                 let (from, to, snapshot) = (
@@ -369,7 +375,7 @@ fn a_member_that_lost_its_log_gets_it_again_from_the_leader_that_leads() {
 
 #[test]
 fn a_member_that_has_half_of_its_log_back_elects_nobody() {
-    for restarts in [false, true] {
+    for (knows, restarts) in [(true, false), (true, true), (false, false)] {
         let mut cluster = Cluster::new(&[1, 2, 3]);
         cluster.elect(1);
         // Each needs a message of its own.
@@ -377,30 +383,58 @@ fn a_member_that_has_half_of_its_log_back_elects_nobody() {
         cluster.propose(1, &long);
         cluster.cut = vec![3];
         cluster.propose(1, &long);
-        cluster.lost_from = cluster.group(1).status().commit;
+        let second = cluster.group(1).status().commit;
+        cluster.loses =
+            Box::new(move |message| message.entries.iter().any(|entry| entry.index == second));
 
         let log = Log::in_memory();
-        let group = Group::forgotten(group_id(2), options(2), Arc::new(log.clone())).unwrap();
-        cluster.add(2, group, log.clone());
+        let begin = if knows { Group::forgotten } else { Group::join };
+        let group = begin(group_id(2), options(2), Arc::new(log.clone())).unwrap();
+        cluster.add(2, group, log);
+        // As under load: entries come before a heartbeat does.
+        cluster.propose(1, &long);
         cluster.tick(3);
         if restarts {
-            let found = log.recover(group_id(2)).unwrap().unwrap();
-            let group = Group::recover(found, options(2), 0, Arc::new(log.clone())).unwrap();
-            cluster.add(2, group, log);
+            cluster.restart(2);
             cluster.tick(3);
         }
         assert_eq!(cluster.texts(2).len(), 1);
 
         // Neither of the two that are left has the second entry.
-        (cluster.cut, cluster.lost_from) = (vec![1], u64::MAX);
+        cluster.cut = vec![1];
+        cluster.loses = Box::new(|_| false);
         cluster.tick(100);
         assert_eq!(cluster.group(3).status().role.leader, 0);
 
         cluster.cut = vec![];
         cluster.tick(100);
-        assert_eq!((cluster.texts(2).len(), cluster.texts(3).len()), (2, 2));
+        assert_eq!((cluster.texts(2).len(), cluster.texts(3).len()), (3, 3));
         assert!(cluster.group(2).remembers());
     }
+}
+
+#[test]
+fn a_member_that_is_restarted_with_all_of_its_log_back_votes_in_an_idle_group() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.elect(1);
+    cluster.cut = vec![2, 3];
+    cluster.propose(1, "a");
+    let log = Log::in_memory();
+    let group = Group::forgotten(group_id(2), options(2), Arc::new(log.clone())).unwrap();
+    cluster.add(2, group, log);
+    // It gets both entries, and does not hear that they are committed.
+    let last = cluster.group(1).status().last + 1;
+    cluster.cut = vec![3];
+    cluster.loses = Box::new(move |message| message.to == 2 && message.commit == last);
+    cluster.propose(1, "b");
+    cluster.tick(3);
+    assert_eq!(cluster.group(2).status().last, last);
+    assert!(cluster.group(2).has_forgotten());
+
+    cluster.restart(2);
+    cluster.loses = Box::new(|_| false);
+    cluster.tick(5);
+    assert!(cluster.group(2).remembers());
 }
 
 #[test]

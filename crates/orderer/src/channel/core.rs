@@ -589,8 +589,8 @@ impl Channel {
         std::mem::take(&mut self.out)
     }
 
-    /// The first of [`Channel::actions`], which must follow if [`Channel::has_more_actions`]: those that are known before
-    /// decided blocks are signed. Network and disk can work on them meanwhile.
+    /// Those of [`Channel::actions`] that are known before decided blocks are signed: network and disk can work on them
+    /// meanwhile. If the channel [has more](Channel::has_more_actions), they are to be fetched before more is submitted.
     pub(super) fn urgent_actions(&mut self) -> Vec<Action> {
         self.pump();
         std::mem::take(&mut self.out)
@@ -751,7 +751,7 @@ impl Channel {
     }
 
     /// Applies what was left for later, and turns what the group is ready for into actions, until it is ready for nothing more
-    /// or something is decided.
+    /// or something is decided. A leader then proposes once more.
     fn pump(&mut self) {
         self.apply_decided();
         while self.unapplied.is_empty() && self.turn() {}

@@ -193,7 +193,7 @@ impl Channel {
         std::mem::take(&mut self.ordering.fill_durations)
     }
 
-    /// Of the blocks that we have proposed. While we serve, all that are decided are ours.
+    /// How many of the blocks that we have proposed are undecided. While we serve, all that are decided are ours.
     fn undecided(&self) -> usize {
         let proposed = self.ordering.in_flight.len();
         proposed.saturating_sub(self.decided_blocks())

@@ -679,7 +679,7 @@ impl Shell {
         let urgent = self.core.urgent_actions();
         self.perform_these(urgent, shutdown).await?;
         if self.core.has_more_actions() {
-            // The tasks that send were woken on this thread.
+            // The tasks that send were woken on this thread: they go first, before signing takes it.
             tokio::task::yield_now().await;
             let rest = self.core.actions();
             self.perform_these(rest, shutdown).await?;
