@@ -153,7 +153,9 @@ fn synthetic_messages_are_read_and_written_again() {
             }
             "raftpb.Entry" => {
                 let mut again = Vec::new();
-                put_entry(&mut again, &decode_entry(&encoded).unwrap());
+                let entry = decode_entry(&encoded).unwrap();
+                put_before_data(&mut again, &entry);
+                again.extend_from_slice(&entry.data);
                 again
             }
             "raftpb.ConfState" => encode_conf_state(&decode_conf_state(&encoded).unwrap()),

@@ -500,7 +500,7 @@ async fn heartbeats_of_all_channels_share_a_stream_that_no_refusal_ends() {
     let shared = |channel: &str| {
         let remote = left.transport.core.lookup(channel, 2).unwrap();
         let request = consensus_request(channel, &heartbeat, &none);
-        remote.route.heartbeats.offer_where_promised(&request)
+        remote.route.heartbeats.offer_where_promised(&[request])
     };
     let promised = async {
         while !shared("fixture") {

@@ -44,7 +44,7 @@ struct Nobody;
 
 impl Peers for Nobody {
     fn connect(&self, _: Vec<Member>) {}
-    fn send(&self, _: u64, _: Bytes, _: Bytes) {}
+    fn send(&self, _: u64, _: Vec<Bytes>, _: Bytes) {}
     fn lost(&self, _: u64, _: Duration) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
