@@ -1,7 +1,7 @@
 //! gRPC messages as the bytes they are.
 //!
 //! Generated message types lose unknown fields and copy what they hold. Where bytes are forwarded, stored or hashed, our
-//! services and clients use [`RawCodec`] and read the bytes themselves. Where the same blocks go to several receivers, [`body`]
+//! services and clients use [`RawCodec`] and read the bytes themselves. Where the same blocks go to several receivers, `body`
 //! spares the copy for each that a codec has to make.
 
 use std::collections::VecDeque;
