@@ -227,7 +227,7 @@ fn directories_are_named_after_the_files() {
     workshop.put("moved_node.conf", &london(10020));
     workshop.run().unwrap();
     assert!(!workshop.path("moved").exists());
-    let network = workshop.start("PartyA").snapshot();
+    let network = workshop.start("PartyA Leeds").snapshot();
     assert_eq!(network.addresses(&name("PartyA"))[0].port, 10020);
 }
 
