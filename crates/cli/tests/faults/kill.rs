@@ -31,7 +31,7 @@ async fn kills_during_payments_lose_and_double_nothing_on_postgres() -> Result<(
     if postgres::skipped() {
         return Ok(());
     }
-    kills(Engine::Postgres, wanted("QUORATE_FAULT_PAYMENTS", 100)?).await
+    kills(Engine::Postgres, wanted("QUORATE_FAULT_PAYMENTS", 1_000)?).await
 }
 
 async fn kills(engine: Engine, payments: u64) -> Result<()> {
