@@ -1,11 +1,12 @@
 //! One member's part in one replicated log.
 //! [`Group`] says how it is driven and what it does about members that forgot; start there. [`beginning`] has the ways
-//! in which a member comes into being, [`door`] refuses what makes no sense, [`store`] is what the raft library sees of
-//! the log, [`values`] are what goes in and comes out.
+//! in which a member comes into being, [`door`] refuses what makes no sense, [`memory`] is the way back of a member
+//! that forgot, [`store`] is what the raft library sees of the log, [`values`] are what goes in and comes out.
 
 mod beginning;
 mod door;
 mod membership;
+mod memory;
 mod store;
 mod values;
 
@@ -17,6 +18,7 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 
 pub use self::door::{MAX_ENTRY_BYTES, MAX_MEMBERS};
 pub use self::membership::MAX_MEMBERSHIP_CONTEXT_BYTES;
+use self::memory::Inquiry;
 pub use self::store::MAX_CACHED_BYTES;
 use self::store::Store;
 pub use self::values::{
@@ -56,9 +58,9 @@ pub const MAX_COMMITTED_BYTES: u64 = 16 << 20;
 ///
 /// A member's vote and its confirmation of an entry are promises. One whose log is gone must not make promises that
 /// contradict those it forgot. Every group therefore begins by writing into the log that it exists; who finds its
-/// group missing there, although the group had begun, uses [`Group::forgotten`]: it follows and replicates, but takes
-/// no part in elections until it holds all that the present leader has committed, and among that an entry of the
-/// leader's own term, that is, everything that was ever committed.
+/// group missing there, although the group had begun, uses [`Group::forgotten`]. It follows nobody before it has learned
+/// the term from the others ([`Group::ask_for_term`]), and takes no part in elections until it holds all that the present
+/// leader has committed, and among that an entry of the leader's own term, that is, everything that was ever committed.
 ///
 /// A member that joins ([`Group::join`]) and one that lost everything look the same from
 /// inside; it stays out of elections for [`JOIN_SILENCE`] election timeouts or until it has caught up. A leader that
@@ -73,9 +75,8 @@ pub struct Group {
     standing_changed: bool,
     /// Ticks of silence that are left to a member that joins.
     silence: usize,
-    /// Of a member that does not remember: the newest leader's term, and the index that it must catch up to under that leader.
-    /// Unknown after a restart on the way.
-    goal: Option<(u64, u64)>,
+    /// Of a member that forgot, until it has learned the term.
+    inquiry: Option<Inquiry>,
     /// What the group was born with and has to write first.
     birth: Option<Write>,
     /// The number of the latest ready.
@@ -127,7 +128,7 @@ impl Group {
     pub fn tick(&mut self) {
         if self.node.raft.state != StateRole::Leader {
             self.listen();
-            if self.standing == Standing::Joining {
+            if matches!(self.standing, Standing::Joining(_)) {
                 self.silence = self.silence.saturating_sub(1);
                 if self.silence == 0 {
                     // No leader has shown that it confirmed anything, and its vote may be needed.
@@ -201,45 +202,15 @@ impl Group {
         message.priority = 0;
         message.deprecated_priority = 0;
 
+        self.notice_loss(&message)?;
+        self.note_goal(&message);
+        if self.inquiry.is_some() {
+            self.hear_term(&message);
+            return Ok(());
+        }
         let raft = &self.node.raft;
         let (leads, last) = (raft.state == StateRole::Leader, raft.raft_log.last_index());
         match kind {
-            MessageType::MsgHeartbeat if message.term >= raft.term && message.commit > last => {
-                let lost = GroupError::LogLost {
-                    id: self.options.id,
-                    leader: from,
-                    confirmed: message.commit,
-                    last,
-                };
-                self.stand(Standing::Forgotten);
-                self.goal = self.goal.max(Some((message.term, message.commit)));
-                self.admit_loss(message, last);
-                return Err(lost);
-            }
-            // Other heartbeats say nothing of the goal: their commit index is cut to what we have. A leader who thinks
-            // that we have everything sends nothing else, unless we claim to lack an entry.
-            MessageType::MsgHeartbeat
-                if message.term >= raft.term
-                    && self.has_forgotten()
-                    && self.goal.is_none()
-                    && raft.raft_log.committed == last =>
-            {
-                self.admit_loss(message, last.saturating_sub(1));
-                return Ok(());
-            }
-            MessageType::MsgAppend
-                if message.term >= raft.term && self.standing != Standing::Whole =>
-            {
-                // What the leader takes us to have we may have confirmed, and it may yet be committed for that.
-                let assumed = if message.index > last {
-                    message.index
-                } else {
-                    0
-                };
-                self.goal = self
-                    .goal
-                    .max(Some((message.term, message.commit.max(assumed))));
-            }
             MessageType::MsgAppendResponse
                 if leads && message.reject && message.term == raft.term =>
             {
@@ -672,17 +643,6 @@ impl Group {
         asks && !log.is_up_to_date(request.index, request.log_term)
     }
 
-    /// Whether this member knows what it has promised. If not, it takes no part in elections for now.
-    pub fn remembers(&self) -> bool {
-        !self.silent()
-    }
-
-    /// Whether this member's log lacks what it once confirmed, and no leader has given it back yet. Nobody is elected with
-    /// its help until then. Who joins has forgotten nothing.
-    pub fn has_forgotten(&self) -> bool {
-        self.standing == Standing::Forgotten
-    }
-
     fn role(&self) -> Role {
         let raft = &self.node.raft;
         Role {
@@ -729,81 +689,6 @@ impl Group {
                 .unwritten
                 .iter()
                 .any(|write| write.last > 0 || write.snapshot.is_some())
-    }
-
-    /// Whether the member stays out of elections because it may have forgotten what it promised.
-    fn silent(&self) -> bool {
-        match self.standing {
-            Standing::Whole => false,
-            Standing::Joining => self.silence > 0,
-            Standing::Forgotten => true,
-        }
-    }
-
-    /// A tick passed or something came in: a member that forgot may have caught up.
-    fn listen(&mut self) {
-        if self.standing == Standing::Whole {
-            return;
-        }
-        let raft = &self.node.raft;
-        let committed = raft.raft_log.committed;
-        let arrived = committed > 0 && self.goal.is_some_and(|(_, index)| index <= committed);
-        // Whatever was committed in earlier terms stands before an entry of this leader's own term.
-        if raft.leader_id != 0 && arrived && raft.commit_to_current_term() {
-            self.stand(Standing::Whole);
-        }
-    }
-
-    /// Takes a leader's heartbeat without what it says of our log, and tells the leader where our log ends. Leaders of
-    /// other implementations do not believe that: for them it is an old message.
-    fn admit_loss(&mut self, mut heartbeat: Message, last: u64) {
-        let mut loss = Message {
-            to: heartbeat.from,
-            index: heartbeat.commit,
-            reject: true,
-            reject_hint: last,
-            ..Default::default()
-        };
-        loss.set_msg_type(MessageType::MsgAppendResponse);
-        // What stands in our log behind this was never compared with the leader's.
-        heartbeat.commit = self.node.raft.raft_log.committed;
-        let _ = self.node.step(heartbeat);
-        self.repeatable();
-        loss.from = self.options.id;
-        loss.term = self.node.raft.term;
-        self.node.raft.msgs.push(loss);
-    }
-
-    /// A member whose log ends before what it once confirmed gets everything again. What was committed with its
-    /// confirmation stays committed: the leader never takes that back, and the member takes no part in electing another
-    /// before it has caught up. A belated refusal has the same effect, and costs a few messages.
-    fn believe_loss(&mut self, refusal: &Message) {
-        let Some(progress) = self.node.raft.mut_prs().get_mut(refusal.from) else {
-            return;
-        };
-        if refusal.reject_hint >= progress.matched {
-            return;
-        }
-        let confirmed = std::mem::take(&mut progress.matched);
-        progress.become_probe();
-        progress.next_idx = refusal.reject_hint + 1;
-        // The member need not know of its loss, and no later heartbeat would prove it.
-        let raft = &mut self.node.raft;
-        raft.msgs.push(Message {
-            msg_type: MessageType::MsgHeartbeat,
-            from: self.options.id,
-            to: refusal.from,
-            term: refusal.term,
-            commit: confirmed.min(raft.r.raft_log.committed),
-            ..Default::default()
-        });
-    }
-
-    fn stand(&mut self, standing: Standing) {
-        if self.standing != standing {
-            self.standing = standing;
-            self.standing_changed = true;
-        }
     }
 
     /// With a seed, replaces the election timeout that the library drew: by a number that depends on nothing but the

@@ -5,8 +5,10 @@
 //! of the disk nothing is ever reported durable again, until the log is opened anew.
 //!
 //! [`record`] says what the bytes are, [`recovery`] how they are read, [`shelf`] where everything stands, [`journal`]
-//! how batches are written and old segments go; here are the types and the thread.
+//! how batches are written and old segments go, [`files`] how their files are used again; here are the types and the
+//! thread.
 
+mod files;
 mod journal;
 mod record;
 mod recovery;
@@ -82,9 +84,26 @@ pub(crate) enum Standing {
     /// It does.
     Whole,
     /// It has just come, or has lost everything without a trace.
-    Joining,
+    Joining(Goal),
     /// It is known to have lost its log.
-    Forgotten,
+    Forgotten(Goal),
+}
+
+impl Standing {
+    pub(crate) fn goal(self) -> Option<Goal> {
+        match self {
+            Self::Whole => None,
+            Self::Joining(goal) | Self::Forgotten(goal) => Some(goal),
+        }
+    }
+}
+
+/// How far a member that does not remember has to catch up. What a later leader says counts more.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Goal {
+    /// Of the leader that says so.
+    pub(crate) term: u64,
+    pub(crate) index: u64,
 }
 
 /// A snapshot in place of the entries before `keep_from`.
@@ -106,31 +125,35 @@ pub struct LogOptions {
     pub segment_bytes: u64,
     /// When groups need more bytes of the log than this, [`Log::share`] says how many each may keep.
     pub needed_bytes: u64,
+    /// Random bytes for new segments, unknown to those whose data the log holds: they keep such data from passing for
+    /// records after a crash. The default's zeros are for tests.
+    pub salt: [u8; 16],
 }
 
 impl LogOptions {
     /// For a log whose files together stay below `bytes`, if groups take snapshots as [`Log::share`] asks for. At least
     /// [`MIN_LOG_BYTES`].
-    pub fn within(bytes: u64) -> Self {
+    pub fn within(bytes: u64, salt: [u8; 16]) -> Self {
         let bytes = bytes.max(MIN_LOG_BYTES);
         // The files may be twice as long as what is needed of them, and some segments more.
         Self {
-            segment_bytes: (bytes / 16).min(16 << 20),
+            segment_bytes: (bytes / 32).min(16 << 20),
             needed_bytes: bytes / 4,
+            salt,
         }
     }
 }
 
 impl Default for LogOptions {
     fn default() -> Self {
-        Self::within(DEFAULT_LOG_BYTES)
+        Self::within(DEFAULT_LOG_BYTES, [0; 16])
     }
 }
 
 /// How much of the disk the log takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The length of all segments, in bytes.
+    /// The length of all segments, in bytes. Files that are used again add up to three segments to that.
     pub bytes: u64,
     /// Of that, what groups still need: what is not yet covered by snapshots.
     pub needed: u64,
@@ -505,13 +528,7 @@ impl Entries for Log {
         max_bytes: u64,
     ) -> Result<Vec<Entry>, LogError> {
         let found = self.shelf().find(group, range, max_bytes)?;
-        let read = |(index, place, file): shelf::Found| {
-            let name = recovery::segment_name(place.segment);
-            let entry = shelf::entry(shelf::read(&*file, &name, place, group)?);
-            entry.filter(|entry| entry.index == index).ok_or_else(|| {
-                LogError::corrupt(name, place.offset.into(), "another entry was expected")
-            })
-        };
+        let read = |(index, place, file): shelf::Found| file.entry(place, group, index);
         found.into_iter().map(read).collect()
     }
 }
@@ -547,6 +564,8 @@ fn write_all(mut journal: Journal, requests: &Receiver<Box<Request>>) {
             on_durable(result.clone());
         }
     }
+    // Spares the next start a warning, which would cut the same.
+    let _ = journal.trim();
 }
 
 fn collect(journal: &mut Journal, request: Request) -> OnDurable {

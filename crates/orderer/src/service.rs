@@ -303,8 +303,9 @@ impl Orderer {
         // What is durable.
         let (ledgers, incarnations, log, recovered) = {
             let (options, metrics, clock) = (options.clone(), metrics.clone(), clock.clone());
+            let salt = entropy.bytes();
             blocking("opening ledgers and log", move || {
-                open_disk(&options, &metrics, clock)
+                open_disk(&options, &metrics, clock, salt)
             })
             .await??
         };
@@ -704,6 +705,7 @@ fn open_disk(
     options: &Options,
     metrics: &OrdererMetrics,
     clock: Clock,
+    salt: [u8; 16],
 ) -> Result<Disk, OrdererError> {
     let wal = &options.consensus.wal_dir;
     let folders = [
@@ -729,7 +731,7 @@ fn open_disk(
     })?;
     let (log, recovered) = Log::open(
         Arc::new(MeasuredDisk::new(disk, &metrics.etcd, clock)),
-        LogOptions::within(options.quorate.consensus_log_size),
+        LogOptions::within(options.quorate.consensus_log_size, salt),
     )
     .map_err(|source| OrdererError::Log {
         folder: wal.join(LOG_FOLDER),

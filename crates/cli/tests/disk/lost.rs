@@ -69,8 +69,15 @@ async fn a_disk_that_comes_back_old_is_put_right_by_the_leader() {
     network.orderers[old].lose("");
     folder::copy(image.path(), &network.orderers[old].data("")).unwrap();
     network.run(old).await;
-    load.progress(50).await;
+    until("it knows of its loss, or has made it good", async || {
+        let knows = network.orderers[old].log().contains("is not what it was");
+        let height = async |number: usize| network.orderers[number].height().await;
+        (knows || height(old).await >= height(leader).await).then_some(())
+    })
+    .await;
+    // For all it knows then, it has elected the third since: that one has to be heard.
     network.run(other).await;
+    load.progress(50).await;
     network.level(&all).await;
     let books = load.stop().await;
     judge(&network, &all, &books).await;

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use raft::eraftpb::{Entry, EntryType, HardState};
 use raft::{Config, RawNode};
 
+use super::memory::Inquiry;
 use super::store::Store;
 use super::{
     Group, GroupError, GroupState, JOIN_SILENCE, MAX_COMMITTED_BYTES, MAX_MEMBERS, Membership,
     Options, Role, Snapshot, membership,
 };
 use crate::GroupId;
-use crate::log::{Entries, Recovered, Standing, Write};
+use crate::log::{Entries, Goal, Recovered, Standing, Write};
 use crate::logger::logger;
 
 impl Group {
@@ -111,17 +112,17 @@ impl Group {
         options: Options,
         entries: Arc<dyn Entries>,
     ) -> Result<Self, GroupError> {
-        Self::without_past(id, options, entries, Standing::Joining)
+        Self::without_past(id, options, entries, Standing::Joining(Goal::default()))
     }
 
-    /// A member whose log is gone although it had begun to take part: follows, but neither votes nor campaigns until
-    /// a leader has given it back everything that it may have confirmed.
+    /// A member whose log is gone although it had begun to take part: it [asks for the term](Group::ask_for_term), and
+    /// neither votes nor campaigns until a leader has given it back everything that it may have confirmed.
     pub fn forgotten(
         id: GroupId,
         options: Options,
         entries: Arc<dyn Entries>,
     ) -> Result<Self, GroupError> {
-        Self::without_past(id, options, entries, Standing::Forgotten)
+        Self::without_past(id, options, entries, Standing::Forgotten(Goal::default()))
     }
 
     fn without_past(
@@ -207,7 +208,7 @@ impl Group {
             node,
             standing,
             standing_changed: false,
-            goal: birth.is_some().then_some((0, 0)),
+            inquiry: matches!(standing, Standing::Forgotten(_)).then(Inquiry::default),
             birth,
             number: 0,
             unwritten: VecDeque::new(),

@@ -8,9 +8,10 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use super::record::{self, Record};
-use super::recovery::{recover, segment_name};
-use super::shelf::{self, Change, Place, Segment, Shelf};
+use super::files::Files;
+use super::record::{self, Record, Seal};
+use super::recovery::recover;
+use super::shelf::{Change, Place, SegmentFile, Shelf};
 use super::{Compaction, LogError, LogOptions, MAX_SEGMENT_BYTES, Recovered, Usage, Write};
 use crate::GroupId;
 use crate::disk::Disk;
@@ -28,7 +29,7 @@ const RECORD_HEADERS: usize = 1024;
 pub(super) const ENOUGH_ROOM: u64 = u64::MAX;
 
 pub(super) struct Journal {
-    disk: Arc<dyn Disk>,
+    files: Files,
     options: LogOptions,
     shelf: Arc<Mutex<Shelf>>,
     /// The segment that is written, and its length.
@@ -58,7 +59,7 @@ enum Item {
 
 /// Records on their way to the disk.
 struct Batch {
-    segment: u64,
+    seal: Seal,
     offset: u64,
     bytes: Vec<u8>,
     changes: Vec<(GroupId, Place, Option<Change>)>,
@@ -67,16 +68,9 @@ struct Batch {
 impl Batch {
     fn put(&mut self, group: GroupId, last: bool, record: &Record, change: Option<Change>) {
         let offset = self.offset + self.bytes.len() as u64;
-        let length = record::put(
-            &mut self.bytes,
-            self.segment,
-            self.offset,
-            group,
-            last,
-            record,
-        );
+        let length = record::put(&mut self.bytes, self.seal, self.offset, group, last, record);
         let place = Place {
-            segment: self.segment,
+            segment: self.seal.segment,
             offset: offset as u32,
             length: length as u32,
         };
@@ -128,13 +122,14 @@ impl Journal {
             segment_bytes: options.segment_bytes.clamp(1, MAX_SEGMENT_BYTES),
             ..options
         };
+        let files = Files::open(Arc::clone(&disk), options.clone())?;
         let (shelf, recovered) = recover(&*disk)?;
         let newest = shelf
             .segments
             .last_key_value()
             .map(|(&number, segment)| (number, segment.length));
         let mut journal = Self {
-            disk,
+            files,
             options,
             shelf: Arc::new(Mutex::new(shelf)),
             head: 0,
@@ -215,16 +210,18 @@ impl Journal {
 
     fn batch(&mut self, queue: Vec<Queued>, queued: u64) -> Result<(), LogError> {
         if self.length >= self.options.segment_bytes {
+            self.trim()?;
             self.begin(self.head + 1, self.length)?;
         }
+        let file = self.head_file();
         let mut batch = Batch {
-            segment: self.head,
+            seal: file.seal,
             offset: self.length,
             // Blocks are long: a buffer that grows by doubling would copy them, and hold twice as much.
             bytes: Vec::with_capacity(usize::try_from(queued).unwrap_or(0) + RECORD_HEADERS),
             changes: Vec::new(),
         };
-        record::put_batch(&mut batch.bytes, self.head, self.length);
+        record::put_batch(&mut batch.bytes, file.seal, self.length);
         // First what is moved: it was chosen by what is durable now, and may be replaced by what follows.
         self.move_some(&mut batch, MOVE_BYTES.max(2 * queued))?;
         let mut known: HashMap<GroupId, bool> = HashMap::new();
@@ -246,25 +243,17 @@ impl Journal {
                 }
             }
         }
-        let (file, name) = {
-            let shelf = self.lock();
-            let head = shelf
-                .segments
-                .get(&self.head)
-                .expect("the head is a segment");
-            (Arc::clone(&head.file), head.name.clone())
-        };
         let end = batch.offset + batch.bytes.len() as u64;
         if u32::try_from(end).is_err() {
             let error =
                 std::io::Error::other("more is to be written at once than a segment can hold");
-            return Err(LogError::io("write", self.disk.locate(&name), error));
+            return Err(file.failed("write")(error));
         }
-        file.write_at(batch.offset, &batch.bytes)
-            .map_err(|error| LogError::io("write", self.disk.locate(&name), error))?;
+        file.handle
+            .write_at(batch.offset, &batch.bytes)
+            .map_err(file.failed("write"))?;
         // Not tried again: after a failure nobody knows which pages the system has given up.
-        file.sync()
-            .map_err(|error| LogError::io("sync", self.disk.locate(&name), error))?;
+        file.handle.sync().map_err(file.failed("sync"))?;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         self.length = end;
         let mut shelf = self.lock();
@@ -280,51 +269,43 @@ impl Journal {
         Ok(())
     }
 
+    fn head_file(&self) -> Arc<SegmentFile> {
+        Arc::clone(&self.lock().segments[&self.head].file)
+    }
+
+    /// Cuts off what the head's file still holds of its former use, so that it ends with its last record.
+    pub(super) fn trim(&self) -> Result<(), LogError> {
+        let file = self.head_file();
+        if self.failure.get().is_none()
+            && file.handle.length().map_err(file.failed("measure"))? > self.length
+        {
+            file.handle
+                .truncate(self.length)
+                .map_err(file.failed("cut"))?;
+            file.handle.sync().map_err(file.failed("sync"))?;
+        }
+        Ok(())
+    }
+
     /// Begins a segment.
     fn begin(&mut self, number: u64, previous: u64) -> Result<(), LogError> {
-        let name = segment_name(number);
-        let io = |operation| {
-            let file = self.disk.locate(&name);
-            move |error| LogError::io(operation, file, error)
-        };
-        let mut bytes = Vec::new();
-        record::put_start(&mut bytes, number, previous);
-        let file = self.disk.create(&name).map_err(io("create"))?;
-        file.write_at(0, &bytes).map_err(io("write"))?;
-        file.sync().map_err(io("sync"))?;
-        self.disk.sync().map_err(io("sync"))?;
-        let length = bytes.len() as u64;
-        let segment = Segment {
-            file,
-            name,
-            length,
-            live: 0,
-        };
+        let segment = self.files.begin(number, previous)?;
+        (self.head, self.length) = (number, segment.length);
         self.lock().segments.insert(number, segment);
-        (self.head, self.length) = (number, length);
         Ok(())
     }
 
     /// Lets old segments go, and decides whether what holds the oldest one has to move.
     fn clean(&mut self) -> Result<(), LogError> {
         loop {
-            let name = {
-                let shelf = self.lock();
-                match shelf.segments.first_key_value() {
-                    Some((&number, oldest)) if number != self.head && oldest.live == 0 => {
-                        oldest.name.clone()
-                    }
-                    _ => break,
+            let oldest = match self.lock().segments.first_entry() {
+                Some(oldest) if *oldest.key() != self.head && oldest.get().live == 0 => {
+                    oldest.remove()
                 }
+                _ => break,
             };
             // One after the other and in order: a gap between segments would look like a loss.
-            let io = |operation| {
-                let file = self.disk.locate(&name);
-                move |error| LogError::io(operation, file, error)
-            };
-            self.disk.remove(&name).map_err(io("remove"))?;
-            self.disk.sync().map_err(io("sync"))?;
-            self.lock().segments.pop_first();
+            self.files.retire(oldest)?;
             self.moving.clear();
         }
         let usage = self.lock().usage();
@@ -404,40 +385,23 @@ impl Journal {
             };
             let (standing, state) = (index.standing, index.state.clone());
             let (keep_from, before) = (index.first, index.before);
-            let (file, name) = (Arc::clone(&segment.file), self.disk.locate(&segment.name));
+            let file = Arc::clone(&segment.file);
             drop(shelf);
             let (record, change) = match item {
                 Item::Standing => (Record::Standing(standing), Change::Standing(standing)),
                 Item::State => (Record::State(state.clone()), Change::State(state)),
-                Item::Snapshot => match shelf::read(&*file, &name, place, group)? {
-                    Record::Install(snapshot) | Record::Compact(Compaction { snapshot, .. }) => (
-                        Record::Compact(Compaction {
-                            snapshot,
-                            keep_from,
-                            before,
-                        }),
-                        Change::Compact { keep_from, before },
-                    ),
-                    _ => {
-                        return Err(LogError::corrupt(
-                            name,
-                            place.offset.into(),
-                            "a snapshot was expected",
-                        ));
-                    }
-                },
-                Item::Entry(at) => match shelf::entry(shelf::read(&*file, &name, place, group)?) {
-                    Some(entry) if entry.index == at => {
-                        (Record::Copy(entry), Change::Copy { index: at })
-                    }
-                    _ => {
-                        return Err(LogError::corrupt(
-                            name,
-                            place.offset.into(),
-                            "another entry was expected",
-                        ));
-                    }
-                },
+                Item::Snapshot => (
+                    Record::Compact(Compaction {
+                        snapshot: file.snapshot(place, group)?,
+                        keep_from,
+                        before,
+                    }),
+                    Change::Compact { keep_from, before },
+                ),
+                Item::Entry(index) => (
+                    Record::Copy(file.entry(place, group, index)?),
+                    Change::Copy { index },
+                ),
             };
             batch.put(group, true, &record, Some(change));
         }

@@ -2,7 +2,9 @@
 //!
 //! A segment is a sequence of records. A record is a CRC-32C, the length of its body, and the body: a kind, flags, a
 //! group and what the kind says. All numbers are little-endian. The checksum covers, besides length and body, the
-//! record's place (segment and offset), so that a record is valid only where it was written.
+//! record's place (segment and offset), so that a record is valid only where it was written. It is masked with the
+//! segment's salt: behind the log's end stand bytes that clients chose, and those must not pass for records. Start and
+//! batch records have the whole salt in place of a group.
 //!
 //! | kind | says |
 //! |---|---|
@@ -12,13 +14,13 @@
 //! | copy | an entry written once more, so that an old segment can go; it replaces nothing but its own older place |
 //! | remove | the group is gone |
 //!
-//! The last record of a write carries a flag; a write whose last record is not there does not count. Version 1 is
-//! the only one so far; whatever changes in these bytes raises it.
+//! The last record of a write carries a flag; a write whose last record is not there does not count. Whatever
+//! changes in these bytes raises the version. Version 1 is still read: its salts are zeros, and its standings have no goal.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};
 
-use super::{Compaction, Standing};
+use super::{Compaction, Goal, Standing};
 use crate::{GroupId, Snapshot};
 
 /// Checksum and length, before every body.
@@ -34,7 +36,7 @@ pub(super) const MAX_BODY: u64 = (300 << 20) as u64;
 const MAX_NUMBER: u64 = 1 << 62;
 
 const MAGIC: &[u8; 8] = b"quorate\n";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const LAST: u8 = 1;
 
 const START: u8 = 1;
@@ -69,12 +71,31 @@ pub(super) struct Framed {
     pub(super) record: Record,
 }
 
-const NOBODY: GroupId = GroupId([0; 16]);
+/// What ties records to their segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Seal {
+    pub(super) segment: u64,
+    pub(super) salt: [u8; 16],
+}
+
+impl Seal {
+    /// For a file in which no foreign bytes can stand where a record is expected.
+    pub(super) fn unsalted(segment: u64) -> Self {
+        let salt = [0; 16];
+        Self { segment, salt }
+    }
+
+    /// What these bytes say of their segment, if they are the beginning of a start or a batch record.
+    pub(super) fn claimed(segment: u64, bytes: &[u8]) -> Option<Self> {
+        let salt = *bytes.get(..BATCH)?.last_chunk()?;
+        Some(Self { segment, salt })
+    }
+}
 
 /// Appends a record to `out`; `offset` is the place of `out`'s beginning in its segment. Answers the record's length.
 pub(super) fn put(
     out: &mut Vec<u8>,
-    segment: u64,
+    seal: Seal,
     offset: u64,
     group: GroupId,
     last: bool,
@@ -92,11 +113,17 @@ pub(super) fn put(
             put_u64(out, *previous);
         }
         Record::Batch | Record::Remove => {}
-        Record::Standing(standing) => out.push(match standing {
-            Standing::Whole => 0,
-            Standing::Joining => 1,
-            Standing::Forgotten => 2,
-        }),
+        Record::Standing(standing) => {
+            out.push(match standing {
+                Standing::Whole => 0,
+                Standing::Joining(_) => 1,
+                Standing::Forgotten(_) => 2,
+            });
+            if let Some(goal) = standing.goal() {
+                put_u64(out, goal.term);
+                put_u64(out, goal.index);
+            }
+        }
         Record::Install(snapshot) => put_snapshot(out, snapshot),
         Record::Entry(entry) | Record::Copy(entry) => {
             put_u64(out, entry.index);
@@ -120,23 +147,25 @@ pub(super) fn put(
         }
     }
     let length = (out.len() - start - HEADER) as u32;
-    let sum = checksum(
-        segment,
-        offset + start as u64,
-        length,
-        &out[start + HEADER..],
-    );
+    let sum = checksum(seal, offset + start as u64, length, &out[start + HEADER..]);
     out[start..start + 4].copy_from_slice(&sum.to_le_bytes());
     out[start + 4..start + HEADER].copy_from_slice(&length.to_le_bytes());
     (out.len() - start) as u64
 }
 
-pub(super) fn put_batch(out: &mut Vec<u8>, segment: u64, offset: u64) {
-    put(out, segment, offset, NOBODY, true, &Record::Batch);
+pub(super) fn put_batch(out: &mut Vec<u8>, seal: Seal, offset: u64) {
+    put(out, seal, offset, GroupId(seal.salt), true, &Record::Batch);
 }
 
-pub(super) fn put_start(out: &mut Vec<u8>, segment: u64, previous: u64) {
-    put(out, segment, 0, NOBODY, true, &Record::Start { previous });
+pub(super) fn put_start(out: &mut Vec<u8>, seal: Seal, previous: u64) {
+    put(
+        out,
+        seal,
+        0,
+        GroupId(seal.salt),
+        true,
+        &Record::Start { previous },
+    );
 }
 
 /// A snapshot in a file of its own: a record behind [`MAGIC`], at a place that no log has.
@@ -144,9 +173,9 @@ pub(crate) fn snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     put(
         &mut out,
-        snapshot.index,
+        Seal::unsalted(snapshot.index),
         0,
-        NOBODY,
+        GroupId([0; 16]),
         true,
         &Record::Install(snapshot.clone()),
     );
@@ -162,7 +191,7 @@ pub(crate) fn read_snapshot_file(bytes: &[u8], index: u64) -> Result<Snapshot, &
     if body_length(*header) != body.len() as u64 {
         return Err("it ends early");
     }
-    if !intact(index, MAGIC.len() as u64, *header, body) {
+    if !intact(Seal::unsalted(index), MAGIC.len() as u64, *header, body) {
         return Err("it does not match its checksum");
     }
     match decode(body)?.record {
@@ -201,12 +230,13 @@ fn put_snapshot(out: &mut Vec<u8>, snapshot: &Snapshot) {
 }
 
 /// The checksum of a record at its place.
-fn checksum(segment: u64, offset: u64, length: u32, body: &[u8]) -> u32 {
+fn checksum(seal: Seal, offset: u64, length: u32, body: &[u8]) -> u32 {
     let mut place = [0; 20];
-    place[..8].copy_from_slice(&segment.to_le_bytes());
+    place[..8].copy_from_slice(&seal.segment.to_le_bytes());
     place[8..16].copy_from_slice(&offset.to_le_bytes());
     place[16..].copy_from_slice(&length.to_le_bytes());
-    crc32c::crc32c_append(crc32c::crc32c(&place), body)
+    let mask = u128::from_le_bytes(seal.salt) as u32;
+    crc32c::crc32c_append(crc32c::crc32c(&place), body) ^ mask
 }
 
 /// The length of the body behind a header.
@@ -217,20 +247,21 @@ pub(super) fn body_length(header: [u8; HEADER]) -> u64 {
 }
 
 /// Whether header and body belong together and to this place.
-pub(super) fn intact(segment: u64, offset: u64, header: [u8; HEADER], body: &[u8]) -> bool {
+pub(super) fn intact(seal: Seal, offset: u64, header: [u8; HEADER], body: &[u8]) -> bool {
     let sum = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
-    sum == checksum(segment, offset, body.len() as u32, body)
+    sum == checksum(seal, offset, body.len() as u32, body)
 }
 
 /// Whether these bytes are a valid batch record at this place.
-pub(super) fn is_batch(segment: u64, offset: u64, bytes: &[u8; BATCH]) -> bool {
+pub(super) fn is_batch(seal: Seal, offset: u64, bytes: &[u8; BATCH]) -> bool {
     let (header, body) = bytes.split_at(HEADER);
     let Ok(header) = <[u8; HEADER]>::try_from(header) else {
         return false;
     };
     body[0] == BATCH_KIND
         && body_length(header) == PREFIX as u64
-        && intact(segment, offset, header, body)
+        && body.ends_with(&seal.salt)
+        && intact(seal, offset, header, body)
 }
 
 /// Understands a body whose checksum is right; the error says what it contains that no version of ours writes.
@@ -247,7 +278,7 @@ pub(super) fn decode(body: &[u8]) -> Result<Framed, &'static str> {
             if take::<8>(&mut rest)? != *MAGIC {
                 return Err("another magic number");
             }
-            if u32::from_le_bytes(take(&mut rest)?) != VERSION {
+            if !(1..=VERSION).contains(&u32::from_le_bytes(take(&mut rest)?)) {
                 return Err("a version that this program does not know");
             }
             Record::Start {
@@ -257,8 +288,8 @@ pub(super) fn decode(body: &[u8]) -> Result<Framed, &'static str> {
         BATCH_KIND => Record::Batch,
         STANDING => Record::Standing(match take_u8(&mut rest)? {
             0 => Standing::Whole,
-            1 => Standing::Joining,
-            2 => Standing::Forgotten,
+            1 => Standing::Joining(take_goal(&mut rest)?),
+            2 => Standing::Forgotten(take_goal(&mut rest)?),
             _ => return Err("an unknown standing"),
         }),
         INSTALL => Record::Install(take_snapshot(&mut rest)?),
@@ -310,6 +341,15 @@ fn take_number(rest: &mut &[u8]) -> Result<u64, &'static str> {
         number @ ..=MAX_NUMBER => Ok(number),
         _ => Err("a number that none can be"),
     }
+}
+
+fn take_goal(rest: &mut &[u8]) -> Result<Goal, &'static str> {
+    let (term, index) = match rest {
+        // Out of reach, until a leader names one.
+        [] => (0, MAX_NUMBER),
+        _ => (take_number(rest)?, take_number(rest)?),
+    };
+    Ok(Goal { term, index })
 }
 
 fn take_entry(rest: &mut &[u8]) -> Result<Entry, &'static str> {
@@ -391,6 +431,10 @@ mod tests {
             })
     }
 
+    fn goals() -> impl Strategy<Value = Goal> {
+        (0..=MAX_NUMBER, 0..=MAX_NUMBER).prop_map(|(term, index)| Goal { term, index })
+    }
+
     fn records() -> impl Strategy<Value = Record> {
         prop_oneof![
             any::<u64>().prop_map(|previous| Record::Start { previous }),
@@ -398,8 +442,8 @@ mod tests {
             Just(Record::Remove),
             prop_oneof![
                 Just(Standing::Whole),
-                Just(Standing::Joining),
-                Just(Standing::Forgotten)
+                goals().prop_map(Standing::Joining),
+                goals().prop_map(Standing::Forgotten)
             ]
             .prop_map(Record::Standing),
             snapshots().prop_map(Record::Install),
@@ -428,26 +472,29 @@ mod tests {
     proptest! {
         #[test]
         fn what_was_put_is_decoded_at_its_place_only(
-            record in records(), group: [u8; 16], last: bool, segment: u64, offset in 0_u64..1 << 32
+            record in records(), group: [u8; 16], last: bool, segment: u64, salt: [u8; 16], offset in 0_u64..1 << 32
         ) {
             let mut bytes = Vec::new();
-            put(&mut bytes, segment, offset, GroupId(group), last, &record);
+            let seal = Seal { segment, salt };
+            put(&mut bytes, seal, offset, GroupId(group), last, &record);
             let (header, body) = bytes.split_first_chunk::<HEADER>().unwrap();
             prop_assert_eq!(body_length(*header), body.len() as u64);
-            prop_assert!(intact(segment, offset, *header, body));
-            prop_assert!(!intact(segment, offset + 1, *header, body));
-            prop_assert!(!intact(segment ^ 1, offset, *header, body));
+            prop_assert!(intact(seal, offset, *header, body));
+            prop_assert!(!intact(seal, offset + 1, *header, body));
+            for other in [Seal { segment: segment ^ 1, salt }, Seal { segment, salt: salt.map(|byte| !byte) }] {
+                prop_assert!(!intact(other, offset, *header, body));
+            }
             prop_assert_eq!(decode(body).unwrap(), Framed { group: GroupId(group), last, record });
         }
 
         #[test]
         fn no_flipped_bit_goes_unnoticed(record in records(), at: prop::sample::Index, bit in 0_u8..8) {
             let mut bytes = Vec::new();
-            put(&mut bytes, 7, 0, GroupId([1; 16]), true, &record);
+            put(&mut bytes, Seal::unsalted(7), 0, GroupId([1; 16]), true, &record);
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
             let (header, body) = bytes.split_first_chunk::<HEADER>().unwrap();
-            prop_assert!(body_length(*header) != body.len() as u64 || !intact(7, 0, *header, body));
+            prop_assert!(body_length(*header) != body.len() as u64 || !intact(Seal::unsalted(7), 0, *header, body));
         }
 
         #[test]
@@ -458,7 +505,7 @@ mod tests {
             framed.extend_from_slice(&body);
             if let Ok(framed) = decode(&framed) {
                 let mut bytes = Vec::new();
-                put(&mut bytes, 0, 0, framed.group, framed.last, &framed.record);
+                put(&mut bytes, Seal::unsalted(0), 0, framed.group, framed.last, &framed.record);
                 prop_assert_eq!(decode(&bytes[HEADER..]).unwrap(), framed);
             }
         }

@@ -1,14 +1,16 @@
 //! Reading the log from the disk.
 //!
-//! Only what was not yet synced can be torn, and that is the end of the last segment: it is cut. A damaged record
-//! with a valid batch record somewhere behind it was durable once: then the disk has lost what it confirmed, and
-//! nothing is opened. So is a segment that is missing between others or shorter than its successor says.
+//! Only what was not yet synced can be torn, and that is the end of the last segment: it is cut, together with what
+//! the file still holds of a former use. A damaged record with a valid batch record somewhere behind it was durable
+//! once: then the disk has lost what it confirmed, and nothing is opened. So is a segment that is missing between others
+//! or shorter than its successor says.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::record::{self, BATCH, Framed, HEADER, MAX_BODY, Record};
-use super::shelf::{GroupIndex, Place, Segment, Shelf, Slot};
+use super::files::{segment_name, segment_number};
+use super::record::{self, BATCH, Framed, HEADER, MAX_BODY, Record, Seal};
+use super::shelf::{GroupIndex, Place, Segment, SegmentFile, Shelf, Slot};
 use super::{LogError, Recovered, Standing};
 use crate::disk::{Disk, File};
 use crate::group::change_in;
@@ -16,16 +18,6 @@ use crate::{GroupId, Membership, Snapshot};
 
 /// How much is read from a segment at once; a longer record is read alone.
 const WINDOW: u64 = 1 << 20;
-
-/// The name of a segment's file.
-pub(super) fn segment_name(number: u64) -> String {
-    format!("{number:016x}.segment")
-}
-
-fn segment_number(name: &str) -> Option<u64> {
-    let number = u64::from_str_radix(name.strip_suffix(".segment")?, 16).ok()?;
-    (segment_name(number) == name).then_some(number)
-}
 
 /// Reads everything. Answers what the groups' places are and what the groups were.
 pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogError> {
@@ -63,9 +55,13 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogErr
             window: Vec::new(),
             start: 0,
         };
+        let start = reader
+            .bytes(0, length.min(BATCH as u64))
+            .map_err(io("read"))?;
+        let seal = Seal::claimed(number, start).unwrap_or(Seal::unsalted(number));
         let scanned = scan(
             &mut reader,
-            number,
+            seal,
             previous.map(|(_, length)| length),
             &mut builders,
         )
@@ -73,7 +69,7 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogErr
         if let Some(damage) = scanned.damage {
             if !newest
                 || reader
-                    .batch_behind(number, scanned.valid)
+                    .batch_behind(seal, scanned.valid)
                     .map_err(io("read"))?
             {
                 return Err(LogError::corrupt(
@@ -86,7 +82,8 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogErr
                 tracing::warn!(
                     file = disk.locate(&name),
                     offset = scanned.valid,
-                    "the last {} bytes of the log were not written completely and are cut: {damage}",
+                    "the log was not closed: {} bytes behind its last complete write are cut, which were never confirmed or are \
+                     left from the file's former use ({damage})",
                     length - scanned.valid
                 );
             }
@@ -106,14 +103,17 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogErr
             break;
         }
         if newest {
-            settle(&*file, &scanned, length).map_err(io("repair"))?;
+            settle(&*file, &scanned).map_err(io("repair"))?;
         }
         previous = Some((number, scanned.valid));
         shelf.segments.insert(
             number,
             Segment {
-                file: Arc::clone(&file),
-                name,
+                file: Arc::new(SegmentFile {
+                    handle: file,
+                    location: disk.locate(&name),
+                    seal,
+                }),
                 length: scanned.valid,
                 live: 0,
             },
@@ -135,10 +135,9 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogErr
 
 /// Cuts what is torn, and makes durable what was found: a system that failed to write a page may have kept it in
 /// memory, from where it was read just now. Whatever the last batch contains is therefore written once more.
-fn settle(file: &dyn File, scanned: &Scanned, length: u64) -> std::io::Result<()> {
-    if length > scanned.valid {
-        file.truncate(scanned.valid)?;
-    }
+fn settle(file: &dyn File, scanned: &Scanned) -> std::io::Result<()> {
+    // Also if it ends there: its length, too, may be in memory only.
+    file.truncate(scanned.valid)?;
     let mut bytes = vec![0; (scanned.valid - scanned.batch) as usize];
     file.read_at(scanned.batch, &mut bytes)?;
     file.write_at(scanned.batch, &bytes)?;
@@ -178,7 +177,7 @@ impl Fault {
 
 fn scan(
     reader: &mut Reader<'_>,
-    segment: u64,
+    seal: Seal,
     previous: Option<u64>,
     builders: &mut HashMap<GroupId, Builder>,
 ) -> Result<Scanned, Fault> {
@@ -191,7 +190,7 @@ fn scan(
     let mut offset = 0;
     let mut pending = Vec::new();
     while offset < reader.length {
-        let framed = match reader.record(segment, offset)? {
+        let framed = match reader.record(seal, offset)? {
             Ok(framed) => framed,
             Err(damage) => {
                 scanned.damaged = offset;
@@ -222,7 +221,7 @@ fn scan(
                 let last = framed.last;
                 pending.push((
                     Place {
-                        segment,
+                        segment: seal.segment,
                         offset: offset as u32,
                         length: length as u32,
                     },
@@ -411,7 +410,7 @@ impl Reader<'_> {
     #[allow(clippy::type_complexity)]
     fn record(
         &mut self,
-        segment: u64,
+        seal: Seal,
         offset: u64,
     ) -> std::io::Result<Result<(&[u8], u64), &'static str>> {
         let left = self.length - offset;
@@ -429,24 +428,26 @@ impl Reader<'_> {
         }
         let whole = self.bytes(offset, HEADER as u64 + length)?;
         let body = &whole[HEADER..];
-        Ok(if record::intact(segment, offset, header, body) {
+        Ok(if record::intact(seal, offset, header, body) {
             Ok((body, HEADER as u64 + length))
         } else {
             Err("a record does not match its checksum")
         })
     }
 
-    /// Whether a valid batch record stands anywhere behind `offset`.
-    fn batch_behind(&mut self, segment: u64, offset: u64) -> std::io::Result<bool> {
+    /// Whether a valid batch record stands anywhere behind `offset`. If that is 0 the start is damaged, and the salt may
+    /// be too: then any counts.
+    fn batch_behind(&mut self, seal: Seal, offset: u64) -> std::io::Result<bool> {
         let mut at = offset;
         while at + BATCH as u64 <= self.length {
             let take = (self.length - at).min(WINDOW);
             let bytes = self.bytes(at, take)?;
             let found = bytes.windows(BATCH).zip(at..).any(|(candidate, at)| {
+                let claimed = Seal::claimed(seal.segment, candidate).filter(|_| offset == 0);
                 at > offset
                     && candidate
                         .first_chunk()
-                        .is_some_and(|batch| record::is_batch(segment, at, batch))
+                        .is_some_and(|batch| record::is_batch(claimed.unwrap_or(seal), at, batch))
             });
             if found {
                 return Ok(true);

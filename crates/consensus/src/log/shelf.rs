@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::{Entry, HardState};
 
-use super::record::{self, HEADER, Record};
-use super::recovery::segment_name;
+use super::record::{self, HEADER, Record, Seal};
 use super::{LogError, Standing, Usage};
 use crate::disk::File;
 use crate::{GroupId, Snapshot};
@@ -27,10 +26,10 @@ pub(super) struct Slot {
     pub(super) term: u64,
 }
 
-/// One file of the log.
+/// One piece of the log.
 pub(super) struct Segment {
-    pub(super) file: Arc<dyn File>,
-    pub(super) name: String,
+    pub(super) file: Arc<SegmentFile>,
+    /// Where its records end. The file of the newest segment may be longer.
     pub(super) length: u64,
     /// Bytes of records in it that are still needed.
     pub(super) live: u64,
@@ -79,7 +78,7 @@ impl GroupIndex {
 }
 
 /// An entry's index, its place, and the file for it, which stays readable even if the segment goes.
-pub(super) type Found = (u64, Place, Arc<dyn File>);
+pub(super) type Found = (u64, Place, Arc<SegmentFile>);
 
 /// All segments and all groups.
 #[derive(Default)]
@@ -225,7 +224,7 @@ pub(super) struct Shelved {
     pub(super) before: u64,
     /// The terms of the entries from `first` on.
     pub(super) terms: Vec<u64>,
-    snapshot: Option<(Place, Arc<dyn File>)>,
+    snapshot: Option<(Place, Arc<SegmentFile>)>,
 }
 
 impl Shelved {
@@ -234,16 +233,7 @@ impl Shelved {
         let Some((place, file)) = &self.snapshot else {
             return Ok(None);
         };
-        let name = segment_name(place.segment);
-        match read(&**file, &name, *place, group)? {
-            Record::Install(snapshot) => Ok(Some(snapshot)),
-            Record::Compact(compaction) => Ok(Some(compaction.snapshot)),
-            _ => Err(LogError::corrupt(
-                name,
-                place.offset.into(),
-                "a snapshot was expected",
-            )),
-        }
+        file.snapshot(*place, group).map(Some)
     }
 }
 
@@ -257,35 +247,67 @@ pub(super) enum Change {
     Copy { index: u64 },
 }
 
-/// Reads a record back and checks that it is what was written there.
-pub(super) fn read(
-    file: &dyn File,
-    name: &str,
-    place: Place,
-    group: GroupId,
-) -> Result<Record, LogError> {
-    let offset = u64::from(place.offset);
-    let mut bytes = vec![0; place.length as usize];
-    file.read_at(offset, &mut bytes)
-        .map_err(|error| LogError::io("read", name.to_owned(), error))?;
-    let damaged = |reason| LogError::corrupt(name.to_owned(), offset, reason);
-    let (header, body) = bytes
-        .split_first_chunk::<HEADER>()
-        .ok_or_else(|| damaged("a record ends early"))?;
-    if !record::intact(place.segment, offset, *header, body) {
-        return Err(damaged("a record does not match its checksum"));
-    }
-    let framed = record::decode(body).map_err(damaged)?;
-    if framed.group != group {
-        return Err(damaged("a record belongs to another group"));
-    }
-    Ok(framed.record)
+/// A segment's file. It is not used for another segment while anybody but the shelf holds this.
+pub(super) struct SegmentFile {
+    pub(super) handle: Arc<dyn File>,
+    /// Its whole name, for people.
+    pub(super) location: String,
+    pub(super) seal: Seal,
 }
 
-/// The entry in a record.
-pub(super) fn entry(record: Record) -> Option<Entry> {
-    match record {
-        Record::Entry(entry) | Record::Copy(entry) => Some(entry),
-        _ => None,
+impl SegmentFile {
+    /// Reads the entry of this index back.
+    pub(super) fn entry(
+        &self,
+        place: Place,
+        group: GroupId,
+        index: u64,
+    ) -> Result<Entry, LogError> {
+        match self.read(place, group)? {
+            Record::Entry(entry) | Record::Copy(entry) if entry.index == index => Ok(entry),
+            _ => Err(self.damaged(place, "another entry was expected")),
+        }
+    }
+
+    /// Reads a snapshot back.
+    pub(super) fn snapshot(&self, place: Place, group: GroupId) -> Result<Snapshot, LogError> {
+        match self.read(place, group)? {
+            Record::Install(snapshot) => Ok(snapshot),
+            Record::Compact(compaction) => Ok(compaction.snapshot),
+            _ => Err(self.damaged(place, "a snapshot was expected")),
+        }
+    }
+
+    /// Names this file in an error of the disk.
+    pub(super) fn failed(
+        &self,
+        operation: &'static str,
+    ) -> impl FnOnce(std::io::Error) -> LogError {
+        move |error| LogError::io(operation, self.location.clone(), error)
+    }
+
+    /// Reads a record and checks that it is what was written there.
+    fn read(&self, place: Place, group: GroupId) -> Result<Record, LogError> {
+        let offset = u64::from(place.offset);
+        let mut bytes = vec![0; place.length as usize];
+        self.handle
+            .read_at(offset, &mut bytes)
+            .map_err(self.failed("read"))?;
+        let damaged = |reason| self.damaged(place, reason);
+        let (header, body) = bytes
+            .split_first_chunk::<HEADER>()
+            .ok_or_else(|| damaged("a record ends early"))?;
+        if !record::intact(self.seal, offset, *header, body) {
+            return Err(damaged("a record does not match its checksum"));
+        }
+        let framed = record::decode(body).map_err(damaged)?;
+        if framed.group != group {
+            return Err(damaged("a record belongs to another group"));
+        }
+        Ok(framed.record)
+    }
+
+    fn damaged(&self, place: Place, reason: &'static str) -> LogError {
+        LogError::corrupt(self.location.clone(), place.offset.into(), reason)
     }
 }

@@ -44,7 +44,7 @@ impl Model {
         let mut write = Write::default();
         if self.standing.is_none() {
             *self = Self {
-                standing: Some(Standing::Joining),
+                standing: Some(Standing::Joining(Goal { term: 2, index: 9 })),
                 first: 1,
                 ..Self::default()
             };
@@ -129,9 +129,7 @@ fn found(journal: &Journal, recovered: Vec<Recovered>) -> Models {
         let found = shelf.find(group, range, u64::MAX).unwrap();
         found
             .into_iter()
-            .map(|(_, place, file)| {
-                shelf::entry(shelf::read(&*file, "", place, group).unwrap()).unwrap()
-            })
+            .map(|(index, place, file)| file.entry(place, group, index).unwrap())
             .collect::<Vec<_>>()
     };
     recovered
@@ -163,6 +161,8 @@ fn open(disk: &SimDisk) -> Result<(Journal, Vec<Recovered>), LogError> {
         Arc::new(disk.clone()),
         LogOptions {
             segment_bytes: SEGMENT_BYTES,
+            // Another in every life.
+            salt: u128::from(disk.syncs() + 1).to_le_bytes(),
             ..LogOptions::default()
         },
     )
@@ -257,15 +257,24 @@ fn nothing_that_was_durable_is_lost_and_nothing_is_invented() {
     }
 }
 
+/// Their names, the oldest first.
+fn segments(disk: &SimDisk) -> Vec<String> {
+    let mut names = disk.list().unwrap();
+    names.retain(|name| files::segment_number(name).is_some());
+    names.sort();
+    names
+}
+
 /// Writes alone in their batches; answers where the last batch begins: in which segment and where in it.
 fn filled(disk: &SimDisk, writes: u64) -> (String, u64) {
     let mut dice = Dice::new(1);
     let (mut journal, _) = open(disk).unwrap();
     let mut models = Models::new();
+    let shelf = journal.shelf();
     let newest = || {
-        let name = disk.list().unwrap().into_iter().max().unwrap();
-        let length = disk.open(&name).unwrap().length().unwrap();
-        (name, length)
+        let shelf = shelf.lock().unwrap();
+        let (&number, segment) = shelf.segments.last_key_value().unwrap();
+        (files::segment_name(number), segment.length)
     };
     let mut last = newest();
     for _ in 0..writes {
@@ -291,7 +300,7 @@ fn a_flipped_bit_in_what_was_durable_is_refused_with_its_place() {
     for round in 0..400 {
         let disk = SimDisk::new(3);
         let (newest, batch) = filled(&disk, 30 + round % 20);
-        let names = disk.list().unwrap();
+        let names = segments(&disk);
         let name = &names[dice.below(names.len() as u64) as usize];
         let length = disk.open(name).unwrap().length().unwrap();
         let offset = dice.below(length);
@@ -328,11 +337,74 @@ fn a_flipped_bit_in_what_was_durable_is_refused_with_its_place() {
 fn a_missing_segment_is_noticed() {
     let disk = SimDisk::new(4);
     filled(&disk, 60);
-    let mut names = disk.list().unwrap();
-    names.sort();
+    let names = segments(&disk);
     assert!(names.len() > 2);
     disk.remove(&names[1]).unwrap();
     assert!(matches!(open(&disk), Err(LogError::Corrupt { .. })));
+}
+
+/// Replaces all that a group has by a snapshot with these data.
+fn install(journal: &mut Journal, data: &[u8]) {
+    let snapshot = Snapshot {
+        index: 1,
+        term: 1,
+        members: vec![1],
+        data: Bytes::copy_from_slice(data),
+    };
+    let write = Write {
+        standing: Some(Standing::Whole),
+        install: Some(snapshot),
+        ..Write::default()
+    };
+    journal.append(gid(1), write);
+    journal.flush().unwrap();
+}
+
+/// Data that fill a segment.
+const FILLING: [u8; SEGMENT_BYTES as usize] = [7; _];
+
+#[test]
+fn what_a_client_has_left_in_a_file_is_no_record_of_its_next_segment() {
+    // The first segment's file becomes the third. Answers where that one ends, which is where the data began.
+    let leave = |disk: &SimDisk, data: &[u8]| {
+        let (mut journal, _) = open(disk).unwrap();
+        for data in [data, &FILLING, &[]] {
+            install(&mut journal, data);
+        }
+        journal.shelf().lock().unwrap().segments[&3].length
+    };
+    let end = leave(&SimDisk::new(0), &FILLING);
+    let (mut forged, guess) = (Vec::new(), record::Seal::unsalted(3));
+    record::put(
+        &mut forged,
+        guess,
+        end,
+        gid(1),
+        true,
+        &record::Record::Remove,
+    );
+    record::put_batch(&mut forged, guess, end);
+    forged.extend(FILLING);
+
+    let disk = SimDisk::new(0);
+    leave(&disk, &forged);
+    let mut left = vec![0; forged.len()];
+    let third = disk.open(&files::segment_name(3)).unwrap();
+    third.read_at(end, &mut left).unwrap();
+    assert_eq!(left, forged);
+    disk.crash();
+    assert_eq!(open(&disk).unwrap().1.len(), 1);
+}
+
+#[test]
+fn a_file_that_somebody_reads_is_not_used_again() {
+    let (mut journal, _) = open(&SimDisk::new(0)).unwrap();
+    install(&mut journal, &FILLING);
+    let reader = journal.shelf().lock().unwrap().copy(gid(1)).unwrap();
+    for _ in 0..3 {
+        install(&mut journal, &FILLING);
+    }
+    assert_eq!(reader.snapshot(gid(1)).unwrap().unwrap().data, FILLING[..]);
 }
 
 #[test]

@@ -79,6 +79,13 @@ impl Cluster {
         self.add(id, group, log);
     }
 
+    /// A member comes back with nothing, and knows it.
+    fn wipe(&mut self, id: u64) {
+        let log = Log::in_memory();
+        let group = Group::forgotten(group_id(id), options(id), Arc::new(log.clone())).unwrap();
+        self.add(id, group, log);
+    }
+
     fn restart(&mut self, id: u64) {
         let log = self.nodes[&id].log.clone();
         let found = log.recover(group_id(id)).unwrap().unwrap();
@@ -148,7 +155,11 @@ impl Cluster {
 
     fn tick(&mut self, times: usize) {
         for _ in 0..times {
-            self.nodes.values_mut().for_each(|node| node.group.tick());
+            let members: Vec<u64> = self.nodes.keys().copied().collect();
+            for node in self.nodes.values_mut() {
+                node.group.tick();
+                node.group.ask_for_term(&members);
+            }
             self.settle();
         }
     }
@@ -302,11 +313,8 @@ fn a_member_that_lost_its_log_is_noticed_does_not_vote_and_is_healed_by_a_new_le
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);
     cluster.propose(1, "a");
-    // Member 2 comes back with nothing.
-    let log = Log::in_memory();
-    let group = Group::forgotten(group_id(2), options(2), Arc::new(log.clone())).unwrap();
-    cluster.add(2, group, log);
-    cluster.settle();
+    cluster.wipe(2);
+    cluster.tick(1);
     let mut heartbeat = Message {
         from: 1,
         to: 2,
@@ -384,6 +392,7 @@ fn a_member_that_has_half_of_its_log_back_elects_nobody() {
         cluster.cut = vec![3];
         cluster.propose(1, &long);
         let second = cluster.group(1).status().commit;
+        cluster.cut = vec![];
         cluster.loses =
             Box::new(move |message| message.entries.iter().any(|entry| entry.index == second));
 
@@ -419,13 +428,12 @@ fn a_member_that_is_restarted_with_all_of_its_log_back_votes_in_an_idle_group() 
     cluster.elect(1);
     cluster.cut = vec![2, 3];
     cluster.propose(1, "a");
-    let log = Log::in_memory();
-    let group = Group::forgotten(group_id(2), options(2), Arc::new(log.clone())).unwrap();
-    cluster.add(2, group, log);
+    cluster.wipe(2);
     // It gets both entries, and does not hear that they are committed.
     let last = cluster.group(1).status().last + 1;
-    cluster.cut = vec![3];
-    cluster.loses = Box::new(move |message| message.to == 2 && message.commit == last);
+    cluster.cut = vec![];
+    cluster.loses =
+        Box::new(move |message| (message.from, message.to) == (1, 3) || message.commit == last);
     cluster.propose(1, "b");
     cluster.tick(3);
     assert_eq!(cluster.group(2).status().last, last);
@@ -435,6 +443,51 @@ fn a_member_that_is_restarted_with_all_of_its_log_back_votes_in_an_idle_group() 
     cluster.loses = Box::new(|_| false);
     cluster.tick(5);
     assert!(cluster.group(2).remembers());
+}
+
+#[test]
+fn a_member_that_lost_its_log_decides_nothing_with_a_leader_that_slept_through_an_election() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.elect(1);
+    let asleep = cluster.nodes.remove(&1).unwrap();
+    cluster.group(2).forget_leader();
+    cluster.elect(3);
+    cluster.propose(3, "acknowledged");
+
+    cluster.wipe(2);
+    cluster.cut = vec![3];
+    cluster.nodes.insert(1, asleep);
+    cluster.propose(1, "a fork");
+    cluster.tick(5);
+    assert_eq!(cluster.texts(1), [""; 0]);
+
+    // The two that remember hear of each other through the third only.
+    cluster.cut = vec![];
+    cluster.loses = Box::new(|message| message.from != 2 && message.to != 2);
+    cluster.tick(5);
+    cluster.loses = Box::new(|_| false);
+    cluster.tick(60);
+    for id in 1..=3 {
+        assert_eq!(cluster.texts(id), ["acknowledged"]);
+    }
+}
+
+#[test]
+fn a_member_that_lost_its_log_hears_one_of_every_majority() {
+    for (size, away, returns) in [
+        (2, 0, true),
+        (3, 1, false),
+        (4, 1, true),
+        (5, 1, true),
+        (5, 2, false),
+    ] {
+        let mut cluster = Cluster::new(&Vec::from_iter(1..=size));
+        cluster.elect(1);
+        cluster.cut = (3..3 + away).collect();
+        cluster.wipe(2);
+        cluster.tick(5);
+        assert_eq!(cluster.group(2).remembers(), returns, "{away} of {size}");
+    }
 }
 
 #[test]

@@ -175,6 +175,22 @@ fn use_log(folder: &Path, name: &str, bytes: &[u8]) {
 const SEGMENT: &str = "0000000000000001.segment";
 
 #[test]
+fn the_former_version_is_read_and_a_later_one_refused() {
+    for (version, groups) in [(1, Some(2)), (3, None)] {
+        let mut bodies = bodies(&sample());
+        bodies[0][26] = version;
+        // A standing was one byte.
+        for standing in bodies.iter_mut().filter(|body| body[0] == 3) {
+            standing.truncate(19);
+        }
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join(SEGMENT), segment(1, &bodies)).unwrap();
+        let found = open(folder.path()).ok().map(|(_, found)| found.len());
+        assert_eq!(found, groups);
+    }
+}
+
+#[test]
 fn damaged_segments() {
     let sample = sample();
     assert_eq!(segment(1, &bodies(&sample)), sample);

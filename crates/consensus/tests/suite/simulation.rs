@@ -1,7 +1,9 @@
 //! Clusters of groups on simulated disks and a simulated network, one thread, one seed.
 //!
-//! While faults rage (loss, delay, duplication, reordering, partitions, crashes with torn writes, disks that fail)
-//! nothing unsafe may happen; after they cease, everybody must agree soon. A failure names its seed; run it alone with
+//! While faults rage (loss, delay, duplication, reordering, partitions, crashes with torn writes, disks that fail or are
+//! lost, processes that sleep) nothing unsafe may happen; after they cease, everybody must agree soon.
+//!
+//! A failure names its seed; run it alone with
 //! `QUORATE_SEED=n cargo test -p quorate-consensus --test suite one_seed -- --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -61,6 +63,10 @@ struct Node {
     pending: VecDeque<Pending>,
     /// What the owners keep when the node is down: store and how much of it is synced.
     stores: Vec<(Vec<Committed>, u64)>,
+    /// Whether it has ever lost its log.
+    wiped: bool,
+    /// Before this round it neither hears nor ticks.
+    wakes: u64,
 }
 
 struct Letter {
@@ -74,6 +80,8 @@ struct World {
     dice: Dice,
     round: u64,
     calm: bool,
+    /// Whether logs get lost. Members stay the same then: each change would have to mind who is left to remember.
+    wipes: bool,
     nodes: BTreeMap<u64, Node>,
     mail: Vec<Letter>,
     /// Links that carry nothing, in this direction.
@@ -113,6 +121,7 @@ impl World {
             dice,
             round: 0,
             calm: false,
+            wipes: size > 1 && seed.is_multiple_of(3),
             nodes: BTreeMap::new(),
             mail: Vec::new(),
             cut: BTreeSet::new(),
@@ -140,6 +149,8 @@ impl World {
             replicas: (0..GROUPS).map(|_| None).collect(),
             pending: VecDeque::new(),
             stores: vec![(Vec::new(), 0); GROUPS],
+            wiped: false,
+            wakes: 0,
         };
         self.nodes.insert(id, node);
         self.start(id);
@@ -179,6 +190,7 @@ impl World {
                     }
                     Group::recover(found, options, last(&store), entries)
                 }
+                None if node.wiped => Group::forgotten(gid, options, entries),
                 None => {
                     assert!(store.is_empty(), "seed {seed}, node {id}: a group is gone");
                     if born.contains(&id) {
@@ -222,6 +234,29 @@ impl World {
         } else {
             node.disk.restart();
         }
+    }
+
+    /// A node loses its log, if the others are enough to remember. Its connections end with it.
+    fn wipe(&mut self, id: u64) {
+        let remembers = |node: &&Node| {
+            let whole = |replica: &Option<Replica>| {
+                replica
+                    .as_ref()
+                    .is_some_and(|replica| replica.group.remembers())
+            };
+            let durably = node.pending.is_empty() && node.replicas.iter().all(whole);
+            node.id != id && (!node.wiped || durably)
+        };
+        if 2 * self.nodes.values().filter(remembers).count() <= self.nodes.len() {
+            return;
+        }
+        self.stop(id, true);
+        self.mail
+            .retain(|letter| letter.message.from != id && letter.message.to != id);
+        let node = self.nodes.get_mut(&id).unwrap();
+        node.disk = SimDisk::new(self.dice.roll());
+        node.wiped = true;
+        self.start(id);
     }
 
     fn up(&self, id: u64) -> bool {
@@ -381,12 +416,14 @@ impl World {
             let Some(replica) = self
                 .nodes
                 .get_mut(&to)
+                .filter(|node| node.wakes <= self.round)
                 .and_then(|node| node.replicas[letter.group].as_mut())
             else {
                 continue;
             };
             match replica.group.step(letter.message) {
                 Ok(()) | Err(GroupError::NotMember { .. }) => {}
+                Err(GroupError::LogLost { .. }) if self.nodes[&to].wiped => {}
                 Err(error) => panic!("seed {}, node {to}: {error}", self.seed),
             }
             self.settle(to);
@@ -443,7 +480,7 @@ impl World {
                     "x".repeat(self.dice.below(90) as usize)
                 );
                 let _ = replica.group.propose(data.into());
-            } else if roll < 44 && !self.calm {
+            } else if roll < 44 && !self.calm && !self.wipes {
                 let members: Vec<u64> = status.members.iter().map(|member| member.id).collect();
                 let change = if self.dice.chance(50) && members.len() > 2 {
                     Membership::Remove(members[self.dice.below(members.len() as u64) as usize])
@@ -548,6 +585,10 @@ impl World {
                 }
             }
             9..14 => self.cut.clear(),
+            14..18 => {
+                self.nodes.get_mut(&id).unwrap().wakes = STORM.min(self.round + self.dice.below(30))
+            }
+            18..30 if self.wipes => self.wipe(id),
             _ => {}
         }
         for id in self.ids() {
@@ -565,15 +606,15 @@ impl World {
     fn one_round(&mut self) {
         self.round += 1;
         for id in self.ids() {
-            if !self.up(id) {
+            if !self.up(id) || self.round < self.nodes[&id].wakes {
                 continue;
             }
             if self.calm || self.dice.chance(90) {
                 let node = self.nodes.get_mut(&id).unwrap();
-                node.replicas
-                    .iter_mut()
-                    .flatten()
-                    .for_each(|replica| replica.group.tick());
+                for replica in node.replicas.iter_mut().flatten() {
+                    replica.group.tick();
+                    replica.group.ask_for_term(&self.born);
+                }
                 self.settle(id);
             }
             if self.up(id) {
@@ -627,6 +668,7 @@ impl World {
                     replica(&member.id).is_some_and(|replica| {
                         // Proposals keep coming; a little behind is enough.
                         last(&replica.store) + 5 > all
+                            && replica.group.remembers()
                             && replica.group.status().role.leader == leader.id
                     })
                 })

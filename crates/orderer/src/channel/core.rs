@@ -333,6 +333,8 @@ pub struct Channel {
     campaign_in: Option<u32>,
     /// When a lost log may be spoken of again: each heartbeat tells of it.
     next_loss_report: Duration,
+    /// The same for waiting to be taken in.
+    next_waiting_report: Duration,
     leaderless_since: Option<Duration>,
     next_suspicion: Duration,
     /// Whether others were asked for their votes since there is no leader, before we suspect to have been removed.
@@ -414,6 +416,7 @@ impl Channel {
             campaign_in: (picked || alone)
                 .then_some(options.heartbeat_tick.saturating_mul(2).max(1)),
             next_loss_report: Duration::ZERO,
+            next_waiting_report: Duration::ZERO,
             leaderless_since: Some(now.monotonic),
             next_suspicion: now.monotonic + setup.eviction_suspicion,
             has_asked_for_votes: false,
@@ -619,8 +622,15 @@ impl Channel {
             .iter()
             .any(|member| member.id != status.id && member.matched < status.last);
         self.calm = status.applied == status.last && !(leads && lagging);
-        if status.members.is_empty() {
-            self.report_left_out();
+        let asked = self.group.ask_for_term(self.consenters.ids()).to_vec();
+        if !asked.is_empty() {
+            // They may be consenters no longer, by blocks that we lack.
+            self.next_suspicion = self
+                .next_suspicion
+                .min(self.now.monotonic + SUSPICION_INTERVAL);
+        }
+        if !asked.is_empty() || status.members.is_empty() {
+            self.report_left_out(&asked);
         }
         let before = self.activity.active().to_vec();
         if let Some(active) = self.activity.observe(&status) {
@@ -634,20 +644,33 @@ impl Channel {
         self.ordering_tick();
     }
 
-    /// A consenter without a log waits until a leader takes it in. If all have come without one, as when Fabric's orderers
-    /// are replaced all at once, they wait for ever.
-    fn report_left_out(&mut self) {
+    /// A consenter without a log waits until those that it has `asked` tell the term, and a leader takes it in. If all have
+    /// come without one, as when Fabric's orderers are replaced all at once, they wait for ever.
+    fn report_left_out(&mut self, asked: &[u64]) {
         let now = self.now.monotonic;
+        let patience = if asked.is_empty() {
+            LOSS_REPORT_INTERVAL
+        } else {
+            SUSPICION_INTERVAL
+        };
         let waits = self
             .leaderless_since
-            .is_some_and(|since| now.saturating_sub(since) >= LOSS_REPORT_INTERVAL);
-        if waits && now >= self.next_loss_report {
-            self.next_loss_report = now + LOSS_REPORT_INTERVAL;
-            error!(target: LOG, channel = %self.name, node = self.raft_id,
-                "No leader has taken this orderer into the Raft group of channel {}. Start those orderers that have ordered the \
-                 channel until now. If that was Fabric's program everywhere, its log is not read here: let all of them begin a new \
-                 group with `quorate orderer restore --begin-at`", self.name);
+            .is_some_and(|since| now.saturating_sub(since) >= patience);
+        if !waits || now < self.next_waiting_report {
+            return;
         }
+        self.next_waiting_report = now + LOSS_REPORT_INTERVAL;
+        let reason = match asked {
+            [] => String::new(),
+            _ => format!(
+                ": without its log it follows none before half of the consenters have said which term it is, and {} have not",
+                listed(asked)
+            ),
+        };
+        error!(target: LOG, channel = %self.name, node = self.raft_id,
+            "No leader has taken this orderer into the Raft group of channel {}{reason}. Start those orderers that have ordered the \
+             channel until now. If that was Fabric's program everywhere, its log is not read here: let all of them begin a new \
+             group with `quorate orderer restore --begin-at`", self.name);
     }
 
     /// Whether so long a time without a leader means that we were removed and nobody could tell us.

@@ -1,0 +1,224 @@
+//! The way back of a member whose log is lost: it asks for the term, then catches up, and only then votes.
+//!
+//! It has forgotten two kinds of promises. By a vote it promised to confirm nothing more to earlier leaders. One of those
+//! may have slept through the election, and would decide other entries with its help than the successor did. So it first
+//! hears so many members that every majority has one among them, as in the recovery of Viewstamped Replication (Liskov and
+//! Cowling 2012, section 4.3). By a confirmation it promised to elect nobody without that entry. So it then catches up to
+//! a [`Goal`], which is kept in the log.
+//!
+//! Only messages that etcd's Raft knows are used. Start reading at [`Group::ask_for_term`].
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::{Group, GroupError};
+use crate::log::{Goal, Standing};
+
+/// Who was asked for the term.
+#[derive(Default)]
+pub(super) struct Inquiry {
+    answered: Vec<u64>,
+    awaited: Vec<u64>,
+}
+
+impl Inquiry {
+    /// Whether those who have not answered are no majority, even together with us.
+    fn is_conclusive(&self) -> bool {
+        let unheard = self.awaited.len() + 1;
+        unheard <= self.answered.len()
+    }
+}
+
+impl Group {
+    /// To be called with every tick, with the members as the owner knows them: a lost log names none. A member that forgot
+    /// asks them for their terms; others do nothing.
+    ///
+    /// Answers those who were asked. While there are any, no leader is followed.
+    pub fn ask_for_term(&mut self, members: &[u64]) -> &[u64] {
+        let own = self.options.id;
+        let Some(inquiry) = &mut self.inquiry else {
+            return &[];
+        };
+        inquiry.answered.retain(|id| members.contains(id));
+        let others = members.iter().copied().filter(|&id| id != own);
+        inquiry.awaited = others.filter(|id| !inquiry.answered.contains(id)).collect();
+        if inquiry.is_conclusive() {
+            self.inquiry = None;
+        }
+        let awaited = self
+            .inquiry
+            .as_ref()
+            .map_or(&[][..], |inquiry| &inquiry.awaited);
+        // A pre-vote for the first term changes nothing, and is refused with the present one.
+        self.node
+            .raft
+            .msgs
+            .extend(awaited.iter().map(|&to| Message {
+                msg_type: MessageType::MsgRequestPreVote,
+                from: own,
+                to,
+                term: 1,
+                ..Default::default()
+            }));
+        awaited
+    }
+
+    /// Takes a message for the answer to [`Group::ask_for_term`], if it is one.
+    pub(super) fn hear_term(&mut self, message: &Message) {
+        let Some(inquiry) = &mut self.inquiry else {
+            return;
+        };
+        let refuses = message.msg_type == MessageType::MsgRequestPreVoteResponse && message.reject;
+        if !refuses || !inquiry.awaited.contains(&message.from) {
+            return;
+        }
+        inquiry.awaited.retain(|&id| id != message.from);
+        inquiry.answered.push(message.from);
+        if inquiry.is_conclusive() {
+            self.inquiry = None;
+        }
+        if message.term > self.node.raft.term {
+            self.node.raft.become_follower(message.term, 0);
+            self.repeatable();
+        }
+    }
+
+    /// A heartbeat commits only what we have confirmed: one that goes beyond our log proves a loss.
+    pub(super) fn notice_loss(&mut self, message: &Message) -> Result<(), GroupError> {
+        let raft = &self.node.raft;
+        let last = raft.raft_log.last_index();
+        if message.msg_type != MessageType::MsgHeartbeat
+            || message.term < raft.term
+            || message.commit <= last
+        {
+            return Ok(());
+        }
+        if !self.has_forgotten() {
+            self.inquiry = Some(Inquiry::default());
+            self.node.raft.become_follower(message.term, 0);
+            self.repeatable();
+        }
+        let goal = Goal {
+            term: message.term,
+            index: message.commit,
+        };
+        self.stand(Standing::Forgotten(
+            goal.max(self.standing.goal().unwrap_or_default()),
+        ));
+        if self.inquiry.is_none() {
+            self.admit_loss(message.clone(), last);
+        }
+        Err(GroupError::LogLost {
+            id: self.options.id,
+            leader: message.from,
+            confirmed: message.commit,
+            last,
+        })
+    }
+
+    /// Appends say how far the leader is. Heartbeats do not: their commit index is cut to what we have.
+    pub(super) fn note_goal(&mut self, message: &Message) {
+        let raft = &self.node.raft;
+        if message.msg_type != MessageType::MsgAppend || message.term < raft.term {
+            return;
+        }
+        let mut goal = Goal {
+            term: message.term,
+            index: message.commit,
+        };
+        if message.index > raft.raft_log.last_index() {
+            // What the leader takes us to have we may have confirmed, and it may yet be committed for that.
+            goal.index = goal.index.max(message.index);
+        }
+        self.stand(match self.standing {
+            Standing::Whole => Standing::Whole,
+            Standing::Joining(former) => Standing::Joining(goal.max(former)),
+            Standing::Forgotten(former) => Standing::Forgotten(goal.max(former)),
+        });
+    }
+
+    /// Whether this member knows what it has promised. If not, it takes no part in elections for now.
+    pub fn remembers(&self) -> bool {
+        !self.silent()
+    }
+
+    /// Whether this member's log lacks what it once confirmed, and no leader has given it back yet. Nobody is elected with
+    /// its help until then. Who joins has forgotten nothing.
+    pub fn has_forgotten(&self) -> bool {
+        matches!(self.standing, Standing::Forgotten(_))
+    }
+
+    /// Whether the member stays out of elections because it may have forgotten what it promised.
+    pub(super) fn silent(&self) -> bool {
+        match self.standing {
+            Standing::Whole => false,
+            Standing::Joining(_) => self.silence > 0,
+            Standing::Forgotten(_) => true,
+        }
+    }
+
+    /// A tick passed or something came in: a member that forgot may have caught up.
+    pub(super) fn listen(&mut self) {
+        let Some(goal) = self.standing.goal() else {
+            return;
+        };
+        let raft = &self.node.raft;
+        let committed = raft.raft_log.committed;
+        let arrived = committed > 0 && goal.index <= committed;
+        // Whatever was committed in earlier terms stands before an entry of this leader's own term.
+        if raft.leader_id != 0 && arrived && raft.commit_to_current_term() {
+            self.stand(Standing::Whole);
+        }
+    }
+
+    /// Takes a leader's heartbeat without what it says of our log, and tells the leader where our log ends. Leaders of
+    /// other implementations do not believe that: for them it is an old message.
+    fn admit_loss(&mut self, mut heartbeat: Message, last: u64) {
+        let mut loss = Message {
+            to: heartbeat.from,
+            index: heartbeat.commit,
+            reject: true,
+            reject_hint: last,
+            ..Default::default()
+        };
+        loss.set_msg_type(MessageType::MsgAppendResponse);
+        // What stands in our log behind this was never compared with the leader's.
+        heartbeat.commit = self.node.raft.raft_log.committed;
+        let _ = self.node.step(heartbeat);
+        self.repeatable();
+        loss.from = self.options.id;
+        loss.term = self.node.raft.term;
+        self.node.raft.msgs.push(loss);
+    }
+
+    /// A member whose log ends before what it once confirmed gets everything again. What was committed with its
+    /// confirmation stays committed: the leader never takes that back, and the member takes no part in electing another
+    /// before it has caught up. A belated refusal has the same effect, and costs a few messages.
+    pub(super) fn believe_loss(&mut self, refusal: &Message) {
+        let Some(progress) = self.node.raft.mut_prs().get_mut(refusal.from) else {
+            return;
+        };
+        if refusal.reject_hint >= progress.matched {
+            return;
+        }
+        let confirmed = std::mem::take(&mut progress.matched);
+        progress.become_probe();
+        progress.next_idx = refusal.reject_hint + 1;
+        // The member need not know of its loss, and no later heartbeat would prove it.
+        let raft = &mut self.node.raft;
+        raft.msgs.push(Message {
+            msg_type: MessageType::MsgHeartbeat,
+            from: self.options.id,
+            to: refusal.from,
+            term: refusal.term,
+            commit: confirmed.min(raft.r.raft_log.committed),
+            ..Default::default()
+        });
+    }
+
+    pub(super) fn stand(&mut self, standing: Standing) {
+        if self.standing != standing {
+            self.standing = standing;
+            self.standing_changed = true;
+        }
+    }
+}
