@@ -386,3 +386,44 @@ async fn a_certificate_is_exchanged_in_two_steps() {
         assert!(!log.contains("cowardly halting"), "{log}");
     }
 }
+
+/// Of the two others that it knows one has gone, and will never say which term it is.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_has_lost_its_log_and_missed_a_removal_finds_out_whom_to_ask() {
+    let _alone = Alone::begin().await;
+    let mut network = Network::start(4, 3, &Rules::default()).await;
+    network.leader(&[0, 1, 2]).await;
+    let load = Load::start(&network, &[0], 4, 18);
+    load.progress(20).await;
+    let books = load.stop().await;
+    let (ledger, backup) = (
+        network.orderers[1].data("ledger"),
+        tempfile::tempdir().unwrap(),
+    );
+    network.level(&[0, 1, 2]).await;
+    quorate_testkit::folder::copy(&ledger, backup.path()).unwrap();
+
+    // Two others are needed to elect a leader for it.
+    change(&network, 0, &[0, 1, 2], |consenters| {
+        consenters.push(as_consenter(&network.orderers[3]))
+    })
+    .await;
+    network.run(3).await;
+    network.orderers[3]
+        .join(&latest_config(&network, 0).await.encode_to_vec())
+        .await;
+    network.orderers[3].becomes("consenter", "active").await;
+    let gone = as_consenter(&network.orderers[2]);
+    change(&network, 0, &[0, 1, 3], |consenters| {
+        consenters.retain(|consenter| *consenter != gone)
+    })
+    .await;
+    network.orderers[2].becomes("follower", "active").await;
+
+    network.orderers[1].kill();
+    network.orderers[1].lose("");
+    quorate_testkit::folder::copy(backup.path(), &ledger).unwrap();
+    network.run(1).await;
+    network.orderers[1].takes_clients().await;
+    judge(&network, &[0, 1, 3], &books).await;
+}

@@ -4,17 +4,18 @@
 //! It is built once, into cargo's folder for the files of tests. `QUORATE_OTHER_ORDERER` names a program to run in its place;
 //! it is started and asked as Fabric's orderer is.
 
-use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
+use std::{env, fs};
 
 use prost::Message as _;
+use quorate_orderer::store::Ledgers;
 
 use crate::members::{as_consenter, change, latest_config};
 use crate::support::client::Load;
 use crate::support::judge::judge;
-use crate::support::network::{Network, Rules};
+use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::{Alone, until};
 
 /// What an orderer says that orders, of either make.
@@ -42,7 +43,7 @@ async fn mixed(total: usize, members: usize, others: &[usize], rules: &Rules) ->
     let program = other_program();
     let mut network = Network::draw_up(total, members, rules, |_| ()).await;
     for number in others {
-        network.orderers[*number].run_as(program);
+        network.orderers[*number].run_as(Some(program));
     }
     for number in 0..members {
         network.run(number).await;
@@ -163,4 +164,51 @@ async fn consenters_of_each_make_come_and_go_under_the_other() {
     load.progress(20).await;
     let books = load.stop().await;
     judge(&network, &[0, 1, 4], &books).await;
+}
+
+/// The guide's "Replace Fabric's orderers one after the other", under load.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn orderers_of_the_other_make_are_replaced_in_place() {
+    let _alone = Alone::begin().await;
+    let (all, mut others) = ([0, 1, 2], vec![1, 2]);
+    let mut network = mixed(3, 3, &others, &Rules::default()).await;
+    network.leader(&all).await;
+    let load = Load::start(&network, &[0], 4, 17);
+    lead(&mut network, &load, &all, &others).await;
+
+    while let Some(&any) = others.first() {
+        load.progress(20).await;
+        let leader = network.leader(&all).await;
+        let next = if others.contains(&leader) {
+            leader
+        } else {
+            any
+        };
+        others.retain(|other| *other != next);
+        let orderer = &mut network.orderers[next];
+        let chain = orderer
+            .line()
+            .chain(orderer.height().await, &network.admin)
+            .await
+            .unwrap();
+        orderer.kill();
+        if !orderer.data("wal").join(CHANNEL).is_dir() {
+            // What Fabric's program would have left.
+            fs::create_dir_all(orderer.data("wal").join(CHANNEL)).unwrap();
+            let ledgers = Ledgers::open(&orderer.data("ledger")).unwrap();
+            let store = ledgers.get_or_create(CHANNEL).unwrap();
+            chain.iter().for_each(|block| store.append(block).unwrap());
+        }
+        orderer.run_as(None);
+        network.run(next).await;
+        network.orderers[next].takes_clients().await;
+        assert!(network.orderers[next].log().contains("is not read"));
+    }
+    // The two are a majority now.
+    network.orderers[0].kill();
+    network.leader(&[1, 2]).await;
+    network.run(0).await;
+    load.progress(20).await;
+    let books = load.stop().await;
+    judge(&network, &all, &books).await;
 }

@@ -6,15 +6,14 @@ use prost::Message as _;
 use quorate_fabric::block;
 use quorate_fabric::config::CreatedChannel;
 use quorate_fabric::proto::common::{Block, ConfigEnvelope};
-use quorate_fabric::proto::etcdraft::{ConfigMetadata, Options};
-use quorate_fabric::proto::orderer::ConsensusType;
+use quorate_fabric::proto::etcdraft::Options;
 use quorate_orderer::grpc::Position;
 use quorate_orderer::store::StoredBlock;
 
 use crate::single::{TIME_WINDOW, envelopes, leads, none, seek};
 use crate::support::replay::{self, Differences, cases, requests};
 use crate::support::{Line, Node, bytes, fixtures, text};
-use crate::system_network::{genesis_block, genesis_config};
+use crate::system_network::{genesis_block, genesis_config, with_metadata};
 
 const SYSTEM: &str = "syschannel";
 const CREATED: &str = "fixturetx";
@@ -143,11 +142,9 @@ fn with_options(change: impl FnOnce(&mut Options)) -> Bytes {
         .unwrap();
     let orderer = group.groups.get_mut("Orderer").unwrap();
     let value = orderer.values.get_mut("ConsensusType").unwrap();
-    let mut kind = ConsensusType::decode(value.value.as_slice()).unwrap();
-    let mut metadata = ConfigMetadata::decode(kind.metadata.as_slice()).unwrap();
-    change(metadata.options.as_mut().unwrap());
-    kind.metadata = metadata.encode_to_vec();
-    value.value = kind.encode_to_vec();
+    value.value = with_metadata(&value.value, |metadata| {
+        change(metadata.options.as_mut().unwrap())
+    });
     genesis_block(&config)
 }
 

@@ -75,15 +75,21 @@ fn orderer_group(config: &mut Config) -> &mut ConfigGroup {
     channel.groups.get_mut("Orderer").unwrap()
 }
 
-/// The value `ConsensusType` with other consenters.
-fn with_consenters(value: &[u8], consenters: &[Consenter]) -> Vec<u8> {
+/// The value `ConsensusType` with other metadata.
+pub(crate) fn with_metadata(value: &[u8], change: impl FnOnce(&mut ConfigMetadata)) -> Vec<u8> {
     let mut kind = ConsensusType::decode(value).unwrap();
     let mut metadata = ConfigMetadata::decode(kind.metadata.as_slice()).unwrap();
-    metadata.consenters = consenters.to_vec();
-    // So that logs are compacted, and orderers that were away catch up by snapshot.
-    metadata.options.as_mut().unwrap().snapshot_interval_size = SNAPSHOT_BYTES;
+    change(&mut metadata);
     kind.metadata = metadata.encode_to_vec();
     kind.encode_to_vec()
+}
+
+fn with_consenters(value: &[u8], consenters: &[Consenter]) -> Vec<u8> {
+    with_metadata(value, |metadata| {
+        metadata.consenters = consenters.to_vec();
+        // So that logs are compacted, and orderers that were away catch up by snapshot.
+        metadata.options.as_mut().unwrap().snapshot_interval_size = SNAPSHOT_BYTES;
+    })
 }
 
 fn set_consenters(config: &mut Config, consenters: &[Consenter]) {
@@ -360,6 +366,14 @@ fn signed_update(update: &ConfigUpdate, signers: &[&LocalMsp]) -> Vec<u8> {
 /// A request for a channel, as configtxgen writes one and an administrator signs it; with consenters of its own if these are
 /// named.
 fn creation(channel: &str, consenters: Option<&[Consenter]>) -> Bytes {
+    creation_with(channel, consenters, |_| ())
+}
+
+fn creation_with(
+    channel: &str,
+    consenters: Option<&[Consenter]>,
+    change: impl FnOnce(&mut ConfigMetadata),
+) -> Bytes {
     let envelope = RawEnvelope::decode(bytes("genesis/fixturetx.pb")).unwrap();
     let data = EnvelopeParts::parse(&envelope).unwrap().data;
     let unsigned = ConfigUpdateEnvelope::decode(data).unwrap();
@@ -370,7 +384,7 @@ fn creation(channel: &str, consenters: Option<&[Consenter]>) -> Bytes {
         let value = &orderer_group(&mut config).values["ConsensusType"];
         let written = ConfigValue {
             version: 1,
-            value: with_consenters(&value.value, consenters),
+            value: with_metadata(&with_consenters(&value.value, consenters), change),
             mod_policy: value.mod_policy.clone(),
         };
         let read = update.read_set.get_or_insert_default();
@@ -421,6 +435,18 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
         info.contains("new channel has consenter that is not part of system consenter set"),
         "{info}"
     );
+
+    let restless = creation_with("gamma", Some(&some), |metadata| {
+        metadata.options.as_mut().unwrap().heartbeat_tick = 10;
+    });
+    let (status, info) = network.line(0).await.submit(restless).await;
+    let words =
+        "invalid new config metadata: ElectionTick (10) must be greater than HeartbeatTick (10)";
+    assert!(status == 400 && info.contains(words), "{status} {info}");
+    until("the log says it too", async || {
+        network.orderer(0).log().contains(words).then_some(())
+    })
+    .await;
 
     // Three ask for one channel at the same moment, each another orderer: one of them creates it.
     let height = network.orderer(0).height(SYSTEM).await;

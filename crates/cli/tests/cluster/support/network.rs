@@ -455,9 +455,18 @@ ChannelParticipation:
         process
     }
 
-    /// From its next process on it is another program, which is started as Fabric's orderer is.
-    pub(crate) fn run_as(&mut self, program: &Path) {
-        self.program = Some(program.to_owned());
+    /// From its next process on it is another program, which is started as Fabric's orderer is; or ours again.
+    pub(crate) fn run_as(&mut self, program: Option<&Path>) {
+        self.program = program.map(Path::to_owned);
+    }
+
+    /// Waits until `/readyz` says that clients may come.
+    pub(crate) async fn takes_clients(&self) {
+        until("it is ready", async || {
+            let answer = self.operations("/readyz").await.ok()?;
+            answer.starts_with("HTTP/1.1 200").then_some(())
+        })
+        .await;
     }
 
     /// Waits until it accepts.
