@@ -18,7 +18,7 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 
 pub use self::door::{MAX_ENTRY_BYTES, MAX_MEMBERS};
 pub use self::membership::MAX_MEMBERSHIP_CONTEXT_BYTES;
-use self::memory::Inquiry;
+use self::memory::{Inquiry, asks_for_term};
 pub use self::store::MAX_CACHED_BYTES;
 use self::store::Store;
 pub use self::values::{
@@ -205,7 +205,7 @@ impl Group {
         self.notice_loss(&message)?;
         self.note_goal(&message);
         if self.inquiry.is_some() {
-            self.hear_term(&message);
+            self.step_in_inquiry(&message);
             return Ok(());
         }
         let raft = &self.node.raft;
@@ -227,6 +227,8 @@ impl Group {
             // On its way through a follower the library would panic.
             MessageType::MsgTransferLeader if !leads => return Ok(()),
             MessageType::MsgTimeoutNow if self.held() || self.silent() => return Ok(()),
+            // The term it has learned by now.
+            _ if asks_for_term(&message) && self.has_forgotten() => {}
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if self.silent() => {
                 tracing::info!(
                     target: LOG_TARGET,

@@ -18,14 +18,21 @@ use crate::log::{Goal, Standing};
 pub(super) struct Inquiry {
     answered: Vec<u64>,
     awaited: Vec<u64>,
+    /// Those of the awaited who ask the same.
+    ignorant: Vec<u64>,
 }
 
 impl Inquiry {
-    /// Whether those who have not answered are no majority, even together with us.
+    /// Whether those who have not answered are no majority, even together with us; or nobody is left who could know more.
     fn is_conclusive(&self) -> bool {
-        let unheard = self.awaited.len() + 1;
-        unheard <= self.answered.len()
+        let exhausted = self.awaited.iter().all(|id| self.ignorant.contains(id));
+        self.awaited.len() < self.answered.len() || (exhausted && !self.answered.is_empty())
     }
+}
+
+/// Whether the sender asks for the term. No election is for the first one: groups are born in it.
+pub(super) fn asks_for_term(message: &Message) -> bool {
+    message.msg_type == MessageType::MsgRequestPreVote && message.term == 1
 }
 
 impl Group {
@@ -62,24 +69,38 @@ impl Group {
         awaited
     }
 
-    /// Takes a message for the answer to [`Group::ask_for_term`], if it is one.
-    pub(super) fn hear_term(&mut self, message: &Message) {
+    /// Takes a message while the term is asked for.
+    pub(super) fn step_in_inquiry(&mut self, message: &Message) {
         let Some(inquiry) = &mut self.inquiry else {
             return;
         };
-        let refuses = message.msg_type == MessageType::MsgRequestPreVoteResponse && message.reject;
-        if !refuses || !inquiry.awaited.contains(&message.from) {
-            return;
+        let (raft, from) = (&mut self.node.raft, message.from);
+        match message.msg_type {
+            // This confirms nothing, and keeps a leader in office that we could not elect again.
+            MessageType::MsgHeartbeat if message.term >= raft.term => raft.msgs.push(Message {
+                msg_type: MessageType::MsgHeartbeatResponse,
+                from: self.options.id,
+                to: from,
+                term: message.term,
+                ..Default::default()
+            }),
+            _ if !inquiry.awaited.contains(&from) => {}
+            MessageType::MsgRequestPreVoteResponse if message.reject => {
+                inquiry.awaited.retain(|&id| id != from);
+                inquiry.answered.push(from);
+                if message.term > raft.term {
+                    raft.become_follower(message.term, 0);
+                }
+            }
+            _ if asks_for_term(message) && !inquiry.ignorant.contains(&from) => {
+                inquiry.ignorant.push(from)
+            }
+            _ => {}
         }
-        inquiry.awaited.retain(|&id| id != message.from);
-        inquiry.answered.push(message.from);
         if inquiry.is_conclusive() {
             self.inquiry = None;
         }
-        if message.term > self.node.raft.term {
-            self.node.raft.become_follower(message.term, 0);
-            self.repeatable();
-        }
+        self.repeatable();
     }
 
     /// A heartbeat commits only what we have confirmed: one that goes beyond our log proves a loss.
@@ -104,8 +125,9 @@ impl Group {
         self.stand(Standing::Forgotten(
             goal.max(self.standing.goal().unwrap_or_default()),
         ));
-        if self.inquiry.is_none() {
-            self.admit_loss(message.clone(), last);
+        match self.inquiry {
+            Some(_) => self.step_in_inquiry(message),
+            None => self.admit_loss(message.clone(), last),
         }
         Err(GroupError::LogLost {
             id: self.options.id,

@@ -491,6 +491,23 @@ fn a_member_that_lost_its_log_hears_one_of_every_majority() {
 }
 
 #[test]
+fn a_leader_outlasts_the_questions_of_all_others_and_fills_them_again() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.elect(1);
+    cluster.propose(1, "a");
+    cluster.wipe(2);
+    cluster.wipe(3);
+    cluster.cut = vec![3];
+    cluster.tick(50);
+    cluster.cut = vec![];
+    cluster.tick(5);
+    for id in [2, 3] {
+        assert_eq!(cluster.texts(id), ["a"]);
+        assert!(cluster.group(id).remembers());
+    }
+}
+
+#[test]
 fn nonsense_is_refused_and_harms_nobody() {
     let mut cluster = Cluster::new(&[1, 2]);
     cluster.elect(1);
