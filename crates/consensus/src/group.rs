@@ -397,7 +397,10 @@ impl Group {
         // advance of the commit index alone is not: it is found out again.
         let must_write =
             raft.must_sync() || self.standing_changed || self.changes.len() > known_changes;
-        ready.send = outgoing(raft.take_messages());
+        ready.send = joined(
+            outgoing(raft.take_messages()),
+            self.options.max_size_per_message,
+        );
         ready.send_after_write = outgoing(raft.take_persisted_messages());
 
         if let Some(snapshot) = &installed {
@@ -769,4 +772,33 @@ fn outgoing(mut messages: Vec<Message>) -> Vec<Message> {
         repeats
     });
     messages
+}
+
+/// Makes one append of those to a member that continue each other, with up to `max_bytes` of data. What arrives as one is
+/// synced and confirmed as one.
+fn joined(messages: Vec<Message>, max_bytes: u64) -> Vec<Message> {
+    let bytes = |append: &Message| -> u64 {
+        append
+            .entries
+            .iter()
+            .map(|entry| entry.data.len() as u64)
+            .sum()
+    };
+    let continues = |first: &Message, next: &Message| {
+        [first.msg_type, next.msg_type] == [MessageType::MsgAppend; 2]
+            && first.term == next.term
+            && first.index + first.entries.len() as u64 == next.index
+            && bytes(first) + bytes(next) <= max_bytes
+    };
+    let mut joined: Vec<Message> = Vec::with_capacity(messages.len());
+    for next in messages {
+        match joined.iter_mut().rfind(|former| former.to == next.to) {
+            Some(former) if continues(former, &next) => {
+                former.commit = next.commit;
+                former.entries.extend(next.entries);
+            }
+            _ => joined.push(next),
+        }
+    }
+    joined
 }

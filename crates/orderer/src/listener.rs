@@ -457,6 +457,22 @@ impl AsyncWrite for Connection {
         }
     }
 
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match &mut self.link {
+            Link::Plain(tcp) => Pin::new(tcp).poll_write_vectored(cx, slices),
+            Link::Tls(tls) => Pin::new(tls).poll_write_vectored(cx, slices),
+        }
+    }
+
+    // Otherwise the head of each frame leaves in a packet of its own.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.link {
             Link::Plain(tcp) => Pin::new(tcp).poll_flush(cx),

@@ -226,6 +226,23 @@ fn three_members_agree_and_only_the_leader_takes_proposals() {
 }
 
 #[test]
+fn what_is_proposed_together_travels_together_as_far_as_a_message_holds() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.elect(1);
+    for _ in 0..5 {
+        cluster.group(1).propose(vec![0; 300_000].into()).unwrap();
+    }
+    let sent = cluster.group(1).ready().unwrap().unwrap().send;
+    for to in [2, 3] {
+        let appends = sent.iter().filter(|append| append.to == to);
+        let found: Vec<_> = appends
+            .map(|append| (append.index, append.entries.len()))
+            .collect();
+        assert_eq!(found, [(4, 3), (7, 2)]);
+    }
+}
+
+#[test]
 fn a_leader_without_a_quorum_steps_down_and_its_entries_are_replaced() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.elect(1);

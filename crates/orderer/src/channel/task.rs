@@ -493,15 +493,11 @@ impl Shell {
             let fetched = if_any(self.fetching.as_mut().map(|fetching| &mut fetching.work));
             let suspected = if_any(self.suspecting.as_mut());
             let synced = if_any(self.syncing.as_mut());
-            let lost = async {
-                match &mut self.watching {
-                    Some((leader, lost)) => {
-                        lost.await;
-                        *leader
-                    }
-                    None => std::future::pending().await,
-                }
-            };
+            let lost = if_any(
+                self.watching
+                    .as_mut()
+                    .map(|(leader, lost)| lost.map(|()| *leader)),
+            );
             let accepts = self.core.accepts_submissions();
             let may_wait = self.core.is_calm();
             self.heartbeats.may_wait.store(may_wait, Ordering::Relaxed);
