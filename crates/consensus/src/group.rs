@@ -214,7 +214,10 @@ impl Group {
             MessageType::MsgAppendResponse
                 if leads && message.reject && message.term == raft.term =>
             {
-                self.believe_loss(&message);
+                let is_believed = self.believe(&message);
+                if !is_believed {
+                    return Ok(());
+                }
             }
             MessageType::MsgAppendResponse
                 if leads
@@ -645,7 +648,7 @@ impl Group {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote
         );
         let log = &self.node.raft.raft_log;
-        asks && !log.is_up_to_date(request.index, request.log_term)
+        asks && !asks_for_term(request) && !log.is_up_to_date(request.index, request.log_term)
     }
 
     fn role(&self) -> Role {

@@ -2,7 +2,7 @@
 //!
 //! A [`Group`] is one member's part in one replicated log: a pure state machine that is ticked, given messages and
 //! proposals, and asked for a [`Ready`] with everything that has to be done. A [`Log`] is where all groups of a
-//! process keep what they must not forget: one append-only, checksummed log on one disk, so that groups which are
+//! process keep what they must not forget: one sequential, checksummed log on one disk, so that groups which are
 //! ready together share one fsync. [`snapshots`] keeps a bounded number of snapshot files per group.
 //!
 //! The algorithm is the `raft` crate's; this crate decides when something may be sent, what has to be durable

@@ -95,6 +95,9 @@ async fn bear(orderers: usize, schedule: &[Fault], seed: u64, dice: &mut Dice) {
         let begin = Instant::now();
         let served = inflict(*fault, &mut network, &load, &all, dice).await;
         network.level(&all).await;
+        for orderer in &network.orderers {
+            orderer.takes_clients().await;
+        }
         println!(
             "{number:3} {fault:?}: served after {served:.2?}, all level after {:.2?}; {} acknowledged",
             begin.elapsed(),

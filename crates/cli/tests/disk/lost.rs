@@ -69,13 +69,12 @@ async fn a_disk_that_comes_back_old_is_put_right_by_the_leader() {
     network.orderers[old].lose("");
     folder::copy(image.path(), &network.orderers[old].data("")).unwrap();
     network.run(old).await;
-    until("it knows of its loss, or has made it good", async || {
-        let knows = network.orderers[old].log().contains("is not what it was");
-        let height = async |number: usize| network.orderers[number].height().await;
-        (knows || height(old).await >= height(leader).await).then_some(())
+    // For all it knows, it has elected the third since.
+    until("it says whom it waits for", async || {
+        let waits = format!("which term it is, and [{}] have not", other + 1);
+        network.orderers[old].log().contains(&waits).then_some(())
     })
     .await;
-    // For all it knows then, it has elected the third since: that one has to be heard.
     network.run(other).await;
     load.progress(50).await;
     network.level(&all).await;

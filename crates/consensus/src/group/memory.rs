@@ -8,10 +8,18 @@
 //!
 //! Only messages that etcd's Raft knows are used. Start reading at [`Group::ask_for_term`].
 
+use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{Group, GroupError};
 use crate::log::{Goal, Standing};
+
+/// For how many election timeouts a member that asks keeps a leader in office. After that, one that can decide nothing without
+/// it steps down, and so tells clients and operators.
+const SUPPORT: usize = 12;
+
+/// The context of a refusal by which a member says that it knows of its loss, and knows the term.
+const ADMISSION: Bytes = Bytes::from_static(b"LogLost");
 
 /// Who was asked for the term.
 #[derive(Default)]
@@ -20,6 +28,7 @@ pub(super) struct Inquiry {
     awaited: Vec<u64>,
     /// Those of the awaited who ask the same.
     ignorant: Vec<u64>,
+    ticks: usize,
 }
 
 impl Inquiry {
@@ -45,6 +54,7 @@ impl Group {
         let Some(inquiry) = &mut self.inquiry else {
             return &[];
         };
+        inquiry.ticks += 1;
         inquiry.answered.retain(|id| members.contains(id));
         let others = members.iter().copied().filter(|&id| id != own);
         inquiry.awaited = others.filter(|id| !inquiry.answered.contains(id)).collect();
@@ -75,9 +85,19 @@ impl Group {
             return;
         };
         let (raft, from) = (&mut self.node.raft, message.from);
+        let term_has_begun = match message.msg_type {
+            MessageType::MsgRequestPreVote => false,
+            MessageType::MsgRequestPreVoteResponse => message.reject,
+            _ => true,
+        };
+        if term_has_begun && message.term > raft.term {
+            raft.become_follower(message.term, 0);
+        }
+        let supports =
+            message.term == raft.term && inquiry.ticks < SUPPORT * self.options.election_tick;
         match message.msg_type {
             // This confirms nothing, and keeps a leader in office that we could not elect again.
-            MessageType::MsgHeartbeat if message.term >= raft.term => raft.msgs.push(Message {
+            MessageType::MsgHeartbeat if supports => raft.msgs.push(Message {
                 msg_type: MessageType::MsgHeartbeatResponse,
                 from: self.options.id,
                 to: from,
@@ -88,9 +108,6 @@ impl Group {
             MessageType::MsgRequestPreVoteResponse if message.reject => {
                 inquiry.awaited.retain(|&id| id != from);
                 inquiry.answered.push(from);
-                if message.term > raft.term {
-                    raft.become_follower(message.term, 0);
-                }
             }
             _ if asks_for_term(message) && !inquiry.ignorant.contains(&from) => {
                 inquiry.ignorant.push(from)
@@ -200,6 +217,7 @@ impl Group {
             index: heartbeat.commit,
             reject: true,
             reject_hint: last,
+            context: ADMISSION,
             ..Default::default()
         };
         loss.set_msg_type(MessageType::MsgAppendResponse);
@@ -212,29 +230,24 @@ impl Group {
         self.node.raft.msgs.push(loss);
     }
 
+    /// Whether a leader is to heed this refusal of entries.
+    ///
     /// A member whose log ends before what it once confirmed gets everything again. What was committed with its
     /// confirmation stays committed: the leader never takes that back, and the member takes no part in electing another
-    /// before it has caught up. A belated refusal has the same effect, and costs a few messages.
-    pub(super) fn believe_loss(&mut self, refusal: &Message) {
-        let Some(progress) = self.node.raft.mut_prs().get_mut(refusal.from) else {
-            return;
-        };
-        if refusal.reject_hint >= progress.matched {
-            return;
+    /// before it has caught up. So it has to know of its loss first, and heartbeats prove it only until we believe it.
+    pub(super) fn believe(&mut self, refusal: &Message) -> bool {
+        let committed = self.node.raft.raft_log.committed;
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(refusal.from)
+            && refusal.reject_hint < progress.matched
+        {
+            if refusal.reject_hint < committed && refusal.context != ADMISSION {
+                return false;
+            }
+            progress.matched = 0;
+            progress.become_probe();
+            progress.next_idx = refusal.reject_hint + 1;
         }
-        let confirmed = std::mem::take(&mut progress.matched);
-        progress.become_probe();
-        progress.next_idx = refusal.reject_hint + 1;
-        // The member need not know of its loss, and no later heartbeat would prove it.
-        let raft = &mut self.node.raft;
-        raft.msgs.push(Message {
-            msg_type: MessageType::MsgHeartbeat,
-            from: self.options.id,
-            to: refusal.from,
-            term: refusal.term,
-            commit: confirmed.min(raft.r.raft_log.committed),
-            ..Default::default()
-        });
+        true
     }
 
     pub(super) fn stand(&mut self, standing: Standing) {

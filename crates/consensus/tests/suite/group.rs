@@ -419,7 +419,7 @@ fn a_member_that_has_half_of_its_log_back_elects_nobody() {
         cluster.add(2, group, log);
         // As under load: entries come before a heartbeat does.
         cluster.propose(1, &long);
-        cluster.tick(3);
+        cluster.tick(5);
         if restarts {
             cluster.restart(2);
             cluster.tick(3);
@@ -522,6 +522,30 @@ fn a_leader_outlasts_the_questions_of_all_others_and_fills_them_again() {
         assert_eq!(cluster.texts(id), ["a"]);
         assert!(cluster.group(id).remembers());
     }
+}
+
+#[test]
+fn a_leader_that_can_decide_nothing_without_one_who_asks_steps_down_in_the_end() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.elect(1);
+    cluster.wipe(2);
+    cluster.cut = vec![3];
+    cluster.tick(150);
+    assert_eq!(cluster.group(1).status().role.leader, 0);
+}
+
+#[test]
+fn a_member_gets_nothing_back_before_it_knows_of_its_loss() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.elect(1);
+    cluster.join(2);
+    cluster.loses = Box::new(|message| message.msg_type == MessageType::MsgHeartbeat);
+    cluster.propose(1, "a");
+    cluster.propose(1, "b");
+    assert_eq!(cluster.group(2).status().last, 0);
+    cluster.loses = Box::new(|_| false);
+    cluster.tick(5);
+    assert_eq!(cluster.texts(2), ["a", "b"]);
 }
 
 #[test]
@@ -675,6 +699,9 @@ fn no_message_brings_a_member_down() {
         if dice.chance(20) {
             cluster.join(4);
         }
+        if dice.chance(20) {
+            cluster.wipe(size);
+        }
         for _ in 0..60 {
             let to = if dice.chance(10) {
                 4
@@ -685,7 +712,10 @@ fn no_message_brings_a_member_down() {
                 continue;
             };
             match dice.below(10) {
-                0 => node.group.tick(),
+                0 => {
+                    node.group.tick();
+                    node.group.ask_for_term(&Vec::from_iter(1..=size));
+                }
                 1 => drop(node.group.propose(Bytes::from_static(b"b"))),
                 2 => drop(
                     node.group
