@@ -32,6 +32,8 @@ func (o *orderer) serveGRPC() *grpc.Server {
 			Certificates: []tls.Certificate{o.tls.certificate},
 			ClientAuth:   tls.RequestClientCert,
 			MinVersion:   tls.VersionTLS12,
+			// Fabric's clients have no sessions to resume with a successor.
+			SessionTicketsDisabled: true,
 		})),
 		grpc.MaxRecvMsgSize(maxMessageSize),
 		// Whoever pings more often is disconnected.
