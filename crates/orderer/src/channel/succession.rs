@@ -17,7 +17,8 @@
 //! which do not look for it, elections come when Raft's time-outs say so.
 //!
 //! So that the followers do not compete, each has a place in the order of succession, another one in each channel. One that
-//! is asked for its vote by somebody whose log ends before its own need not wait for its turn.
+//! is asked for its vote by somebody whose log ends before its own need not wait for its turn. Those who compete all
+//! the same try again in that order.
 
 use std::time::Duration;
 
@@ -62,6 +63,10 @@ struct Vacancy {
     candidacy: Duration,
     /// When the matter is left to Raft's own time-outs.
     end: Duration,
+    /// Ours in the order of succession.
+    place: u32,
+    /// The term in which we stood for election, and another one did too.
+    contested: Option<u64>,
 }
 
 impl Succession {
@@ -173,11 +178,23 @@ impl Channel {
                 self.watch_leader();
             }
         }
-        if let Some(vacancy) = &mut self.succession.vacancy
-            && self.role.state == GroupState::Follower
-            && self.group.outdoes(message)
-        {
-            vacancy.candidacy = self.now.monotonic;
+        let (now, heartbeat) = (self.now.monotonic, self.heartbeat());
+        let Some(vacancy) = &mut self.succession.vacancy else {
+            return;
+        };
+        let status = self.group.status();
+        let is_rival =
+            message.msg_type == eraftpb::MessageType::MsgRequestVote && message.term == status.term;
+        match status.role.state {
+            GroupState::Follower if self.group.outdoes(message) => vacancy.candidacy = now,
+            GroupState::Candidate if is_rival => {
+                vacancy.contested = Some(status.term);
+                // One of us may win yet, where there are others to vote.
+                vacancy.candidacy =
+                    now + heartbeat / 2 + heartbeat.saturating_mul(2 * vacancy.place);
+                vacancy.end = now + heartbeat.saturating_mul(HEARTBEATS);
+            }
+            _ => {}
         }
     }
 
@@ -201,8 +218,11 @@ impl Channel {
             info!(target: LOG, channel = %self.name, node = self.raft_id,
                 "The leader {} is silent and nobody accepts connections in its place: it is taken for gone", self.role.leader);
             self.group.forget_leader();
+            let place = self.place();
             self.succession.vacancy = Some(Vacancy {
-                candidacy: now + heartbeat.saturating_mul(self.place()) / 2,
+                place,
+                contested: None,
+                candidacy: now + heartbeat.saturating_mul(place) / 2,
                 end: now + heartbeat.saturating_mul(HEARTBEATS),
             });
         }
@@ -214,12 +234,12 @@ impl Channel {
         } else if vacancy.candidacy <= now {
             // The others may need a moment longer to come to the same conclusion, so they are asked often. Once it is about
             // votes, asking again would take back what was given.
-            vacancy.candidacy = now
-                + match self.role.state {
-                    GroupState::Candidate => heartbeat,
-                    _ => heartbeat / 8,
-                };
-            if self.role.state != GroupState::Candidate {
+            let status = self.group.status();
+            if status.role.state == GroupState::Candidate && vacancy.contested != Some(status.term)
+            {
+                vacancy.candidacy = now + heartbeat;
+            } else {
+                vacancy.candidacy = now + heartbeat / 8;
                 self.group.campaign();
             }
         }

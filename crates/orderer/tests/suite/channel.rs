@@ -175,6 +175,22 @@ fn a_leader_that_has_ended_is_succeeded_within_three_heartbeats() {
     assert!(took[199].0 <= 3 * HEARTBEAT, "{took:?}");
 }
 
+/// Where messages take longer than the second heir waits, both stand for election at once.
+#[test]
+fn heirs_that_split_the_votes_do_not_wait_for_a_time_out() {
+    for seed in 0..200 {
+        let mut world = World::new(1_800 + seed);
+        world.until("a leader", 2, elected);
+        world.pass(1_000);
+        world.crash(world.leader().unwrap());
+        world.delay = 300;
+        let died = world.now;
+        world.until("another leader", 30, elected);
+        let took = world.now - died;
+        assert!(took < 10 * HEARTBEAT, "seed {seed}: {took:?}");
+    }
+}
+
 /// Neither a port at which nobody answers for a moment nor a connection that breaks is a reason for an election while the
 /// leader is heard of.
 #[test]
