@@ -71,12 +71,14 @@ impl Connection {
         if let Some(handle) = self.handles.get(label) {
             return Ok(*handle);
         }
-        let handle =
-            self.one(ObjectClass::PRIVATE_KEY, label)?
-                .ok_or_else(|| HsmError::KeyMissing {
-                    token: self.token.clone(),
-                    label: label.to_owned(),
-                })?;
+        let Some(handle) = self.one(ObjectClass::PRIVATE_KEY, label)? else {
+            // Only keys that were seen are asked to sign, and a token that goes in the midst of a search looks empty.
+            let reason = format!(
+                "the token {:?} no longer shows the key {label:?}; bring it back",
+                self.token
+            );
+            return Err(HsmError::Unavailable { reason });
+        };
         self.handles.insert(label.to_owned(), handle);
         Ok(handle)
     }
