@@ -175,7 +175,7 @@ fn a_leader_that_has_ended_is_succeeded_within_three_heartbeats() {
     assert!(took[199].0 <= 3 * HEARTBEAT, "{took:?}");
 }
 
-/// Where messages take longer than the second heir waits, both stand for election at once.
+/// Where messages take as long as the second heir waits, both stand for election at once.
 #[test]
 fn heirs_that_split_the_votes_do_not_wait_for_a_time_out() {
     for seed in 0..200 {
@@ -183,7 +183,7 @@ fn heirs_that_split_the_votes_do_not_wait_for_a_time_out() {
         world.until("a leader", 2, elected);
         world.pass(1_000);
         world.crash(world.leader().unwrap());
-        world.delay = 300;
+        world.delay = u64::try_from(HEARTBEAT.as_millis()).unwrap() / 2;
         let died = world.now;
         world.until("another leader", 30, elected);
         let took = world.now - died;
