@@ -31,6 +31,9 @@ use super::core::{Action, Channel, LOG};
 /// How long clients' messages wait for a successor, and the followers try out of turn to become it, in heartbeats.
 const HEARTBEATS: u32 = 6;
 
+/// How long another one's election is left alone, in heartbeats.
+const ELECTION_HEARTBEATS: u32 = 3;
+
 /// The state of a follower in this matter.
 #[derive(Debug, Default)]
 pub(super) struct Succession {
@@ -183,18 +186,30 @@ impl Channel {
             return;
         };
         let status = self.group.status();
-        let is_rival =
-            message.msg_type == eraftpb::MessageType::MsgRequestVote && message.term == status.term;
-        match status.role.state {
-            GroupState::Follower if self.group.outdoes(message) => vacancy.candidacy = now,
-            GroupState::Candidate if is_rival => {
+        let another_stands = match message.msg_type {
+            eraftpb::MessageType::MsgRequestVote => message.term >= status.term,
+            // Its request may be on the way still.
+            eraftpb::MessageType::MsgRequestPreVoteResponse => {
+                message.reject && message.term > status.term
+            }
+            _ => false,
+        };
+        if status.role.state == GroupState::Follower && self.group.outdoes(message) {
+            vacancy.candidacy = now;
+        } else if another_stands {
+            let pause = if status.role.state == GroupState::Candidate && message.term == status.term
+            {
                 vacancy.contested = Some(status.term);
                 // One of us may win yet, where there are others to vote.
-                vacancy.candidacy =
-                    now + heartbeat / 2 + heartbeat.saturating_mul(2 * vacancy.place);
-                vacancy.end = now + heartbeat.saturating_mul(HEARTBEATS);
-            }
-            _ => {}
+                heartbeat / 2 + heartbeat.saturating_mul(ELECTION_HEARTBEATS * vacancy.place)
+            } else {
+                // Asking on would unseat the one whom we elect.
+                heartbeat.saturating_mul(ELECTION_HEARTBEATS)
+            };
+            vacancy.candidacy = now + pause;
+            vacancy.end = vacancy
+                .end
+                .max(now + heartbeat.saturating_mul(ELECTION_HEARTBEATS + 1));
         }
     }
 

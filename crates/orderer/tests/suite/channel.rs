@@ -178,6 +178,7 @@ fn a_leader_that_has_ended_is_succeeded_within_three_heartbeats() {
 /// Where messages take as long as the second heir waits, both stand for election at once.
 #[test]
 fn heirs_that_split_the_votes_do_not_wait_for_a_time_out() {
+    let mut slow = Vec::new();
     for seed in 0..200 {
         let mut world = World::new(1_800 + seed);
         world.until("a leader", 2, elected);
@@ -187,8 +188,9 @@ fn heirs_that_split_the_votes_do_not_wait_for_a_time_out() {
         let died = world.now;
         world.until("another leader", 30, elected);
         let took = world.now - died;
-        assert!(took < 10 * HEARTBEAT, "seed {seed}: {took:?}");
+        slow.extend((took >= 10 * HEARTBEAT).then_some((seed, took)));
     }
+    assert_eq!(slow, []);
 }
 
 /// Neither a port at which nobody answers for a moment nor a connection that breaks is a reason for an election while the
