@@ -700,6 +700,8 @@ async fn nothing_is_taken_of_two_forks_until_more_than_half_have_one() {
     let (fork, _) = serve(0, forked(29), &tasks).await;
     let mut puller = joining(&tasks, &[&one, &fork]);
     puller.options.max_retries = 2;
+    // Who answers late on a busy machine must not count as away.
+    puller.options.pull_timeout = PATIENCE;
     let refused = puller.pull(0).await.unwrap_err();
     assert!(matches!(refused, PullFailure::Fork(_)), "{refused}");
     let refused = refused.to_string();
@@ -723,6 +725,7 @@ async fn nothing_is_taken_of_two_forks_until_more_than_half_have_one() {
     let verifier = ChainVerifier::new(CHANNEL, Some(last_config()), end);
     let known = sources(&[&one, &fork]);
     let mut late = Puller::new(context(&tasks), CHANNEL, known, Some(verifier));
+    late.options.pull_timeout = PATIENCE;
     late.tried = BTreeSet::from([fork.clone()]);
     assert_eq!(late.pull(31).await.unwrap().block(), decoded()[31]);
 
