@@ -13,7 +13,6 @@
 mod certificate;
 mod chain;
 mod extensions;
-mod frequent;
 mod key;
 mod name;
 pub mod pem;

@@ -2,7 +2,7 @@
 //!
 //! Fabric signs the SHA-256 of a message on every curve, in DER, with the smaller of the two possible S. Verifying reads
 //! the signature's numbers first, because Fabric forgives bytes after them, and hands their one canonical form to
-//! aws-lc, with a key that was parsed once. Keys that sign all the time have a shorter way, in [`super::frequent`].
+//! aws-lc, with a key that was parsed once.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -22,7 +22,6 @@ use aws_lc_rs::signature::{
 use zeroize::Zeroizing;
 
 use super::certificate::SignatureAlgorithm;
-use super::frequent::Usage;
 use super::reader::{BIT_STRING, OBJECT_IDENTIFIER, Reader, SEQUENCE, unsigned};
 use super::{MAX_DER_BYTES, X509Error, pem};
 use crate::der;
@@ -172,8 +171,6 @@ struct ParsedKey {
     bits: Box<[u8]>,
     /// ECDSA only: ready to verify.
     verifier: Option<ParsedPublicKey>,
-    /// P-256 only.
-    usage: Option<Usage>,
 }
 
 impl PublicKey {
@@ -217,10 +214,6 @@ impl PublicKey {
             spki: spki.into(),
             bits: bits.into(),
             verifier,
-            usage: match kind {
-                KeyKind::Ecdsa(Curve::P256) => Usage::new(bits),
-                _ => None,
-            },
         })))
     }
 
@@ -263,17 +256,9 @@ impl PublicKey {
         if curve.is_high(numbers.s) {
             return Err(X509Error::HighS);
         }
-        let usage = self.0.usage.as_ref();
-        if usage.is_some_and(|usage| usage.confirms(digest.as_ref(), numbers.r, numbers.s)) {
-            return Ok(());
-        }
         verifier
             .verify_digest_sig(digest, &numbers.canonical())
-            .map_err(|_| X509Error::SignatureMismatch("ECDSA"))?;
-        if let Some(usage) = usage {
-            usage.count();
-        }
-        Ok(())
+            .map_err(|_| X509Error::SignatureMismatch("ECDSA"))
     }
 
     /// Checks the signature of a certificate or list, which says itself how it was made. Either S counts here.
