@@ -187,7 +187,7 @@ pub(crate) fn load_options() -> LoadOptions {
 }
 
 /// Environment variables of this program that are not overrides of configuration keys.
-pub(crate) const RESERVED_VARIABLES: [&str; 9] = [
+pub(crate) const RESERVED_VARIABLES: [&str; 8] = [
     SEED_VARIABLE,
     PASSPHRASE_VARIABLE,
     "QUORATE_BINARY",
@@ -196,7 +196,6 @@ pub(crate) const RESERVED_VARIABLES: [&str; 9] = [
     "QUORATE_RPC_ADDRESS",
     "QUORATE_RPC_PASSWORD",
     "QUORATE_RPC_USER",
-    "QUORATE_TEST_POSTGRES",
 ];
 
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {

@@ -479,9 +479,6 @@ mod tests {
     /// And the next question on the same connection is planned as before.
     #[tokio::test]
     async fn only_questions_that_nobody_knows_are_planned_anew() {
-        if postgres::skipped() {
-            return;
-        }
         let server = Postgres::shared().unwrap();
         let url = server.create_database("planning").unwrap();
         let mut options = Options::new(url.parse().unwrap());

@@ -8,6 +8,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
+use crate::tier;
+
 /// A forgery has at most so many bytes more than its sample.
 pub const MAX_GROWTH: usize = 64 * 1024;
 
@@ -16,9 +18,6 @@ pub const PATIENCE: Duration = Duration::from_secs(5);
 
 /// What a process of tests may hold in memory, in KiB. Tests of one file run at the same time.
 pub const MAX_RESIDENT_KIB: u64 = 1024 * 1024;
-
-/// Multiplies the number of forgeries, for a longer search by hand.
-pub const MORE: &str = "QUORATE_MORE";
 
 /// How nested messages of a larger one are recognised, so that their lengths are kept right.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +32,7 @@ pub enum Shape {
     Text,
 }
 
-/// Gives `count` forgeries to `decode`.
+/// Passes mutated samples to `decode`: `count` of them in the full tier, a tenth of that in the default tier.
 ///
 /// # Panics
 /// When `decode` does, or takes longer than [`PATIENCE`], or the process has grown beyond [`MAX_RESIDENT_KIB`].
@@ -48,9 +47,10 @@ pub fn torment(
     for sample in samples {
         decode(sample);
     }
-    let mut forger = Forger::new(seed_of(what), shape, samples);
+    let count = tier::scale(count.div_ceil(10), count);
+    let mut forger = Forger::new(seed_of(what) ^ tier::seed(), shape, samples);
     let (began, mut slowest) = (Instant::now(), (Duration::ZERO, 0));
-    for number in 0..count * more() {
+    for number in 0..count {
         let forgery = forger.forge();
         let started = processor_time();
         let outcome = catch_unwind(AssertUnwindSafe(|| decode(&forgery)));
@@ -76,21 +76,11 @@ pub fn torment(
         }
     }
     report(&format!(
-        "{what}: {} forgeries in {:?}; the slowest, number {}, took {:?}",
-        count * more(),
+        "{what}: {count} forgeries in {:?}; the slowest, number {}, took {:?}",
         began.elapsed(),
         slowest.1,
         slowest.0
     ));
-}
-
-/// How many times more than usual is to be tried.
-#[must_use]
-pub fn more() -> usize {
-    std::env::var(MORE)
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(1)
 }
 
 /// The processor time of this thread so far; none where the system does not say.

@@ -1,15 +1,30 @@
-//! What tests and measurements need around the program.
+//! Support for tests, demos and benchmarks.
 //!
+//! * [`tier`]: test parameters and seeds of the default and the full tier.
+//! * [`machine`], [`ports`]: sharing CPUs and TCP ports between tests that run at the same time.
+//! * [`test_dir`]: a working directory whose logs are kept; [`folder`]: copying a directory.
 //! * [`postgres`]: private PostgreSQL servers; [`softhsm`]: private hardware security modules.
-//! * [`ports`], [`clock`], [`folder`]: where a process listens, which time it sees, and a copy of what it keeps.
-//! * [`hostile`]: bytes as attackers send them; [`ear`]: what the code under test logs.
-//! * [`grafana`]: which metrics a board asks for.
+//! * [`clock`]: running a process with a wrong clock.
+//! * [`hostile`]: seeded mutation of valid input; [`ear`]: capturing what the code under test logs.
+//! * [`grafana`]: the metrics that a dashboard queries.
+
+use std::path::PathBuf;
 
 pub mod clock;
 pub mod ear;
 pub mod folder;
 pub mod grafana;
 pub mod hostile;
+pub mod machine;
 pub mod ports;
 pub mod postgres;
 pub mod softhsm;
+pub mod test_dir;
+pub mod tier;
+
+/// Cargo's target directory, if this process is a test binary (`<target>/<profile>/deps/<name>`).
+fn target_dir() -> Option<PathBuf> {
+    let binary = std::env::current_exe().ok()?;
+    let deps = binary.parent().filter(|parent| parent.ends_with("deps"))?;
+    Some(deps.parent()?.parent()?.to_owned())
+}

@@ -17,14 +17,8 @@ use std::time::{Duration, Instant};
 
 use crate::ports::free_port;
 
-/// Set to `skip` where no PostgreSQL can be installed: its tests then pass without having run.
-pub const SKIP_VARIABLE: &str = "QUORATE_TEST_POSTGRES";
-
 /// How long a server may take until it answers, or until it has gone.
 const PATIENCE: Duration = Duration::from_secs(30);
-
-/// How many free ports are tried: somebody else may take one between our look and the server's bind.
-const PORT_ATTEMPTS: usize = 5;
 
 /// Pause between two looks at a condition.
 const POLL: Duration = Duration::from_millis(10);
@@ -38,7 +32,7 @@ pub enum PostgresError {
     /// No binaries.
     #[error(
         "PostgreSQL's server binaries (initdb, postgres, psql) are not installed: looked in {looked_in}. \
-         Install them (Debian, Ubuntu: apt-get install postgresql), or set {SKIP_VARIABLE}=skip to leave these tests out"
+         Install them (Debian, Ubuntu: apt-get install postgresql)"
     )]
     NotInstalled {
         /// The directories that were tried.
@@ -111,11 +105,6 @@ impl Default for PostgresOptions {
     }
 }
 
-/// Whether the environment says that tests which need PostgreSQL are to be left out.
-pub fn skipped() -> bool {
-    std::env::var(SKIP_VARIABLE).is_ok_and(|value| value == "skip")
-}
-
 /// A running server, stopped when dropped. Its functions block: call them from a thread that may wait.
 #[derive(Debug)]
 pub struct Postgres {
@@ -160,23 +149,16 @@ impl Postgres {
                 }
             })?;
         }
-        let mut server = Self {
+        let server = Self {
             binaries,
             account,
             directory,
-            port: 0,
+            port: free_port(),
             running: Mutex::new(None),
         };
         server.initialise(options)?;
-        let mut attempt = 0;
-        loop {
-            attempt += 1;
-            server.port = free_port();
-            match server.start_again() {
-                Err(PostgresError::NotReady { .. }) if attempt < PORT_ATTEMPTS => server.kill()?,
-                other => return other.map(|()| server),
-            }
-        }
+        server.start_again()?;
+        Ok(server)
     }
 
     /// The server that all tests of this process share: made by the first who asks, stopped when the last lets go.
@@ -195,19 +177,45 @@ impl Postgres {
         Ok(server)
     }
 
-    fn initialise(&self, options: &PostgresOptions) -> Result<(), PostgresError> {
+    fn initdb(&self) -> Result<(), PostgresError> {
         let mut initdb = self.command("initdb");
-        initdb.arg("-D").arg(self.data()).args([
-            "-U",
-            USER,
-            "-A",
-            "trust",
-            "-E",
-            "UTF8",
-            "--locale=C",
-        ]);
+        initdb.arg("-D").arg(self.data());
+        initdb.args(["-U", USER, "-A", "trust", "-E", "UTF8", "--locale=C"]);
         initdb.args(["--no-sync", "--no-instructions", "--wal-segsize=4"]);
-        finish("initdb", initdb.output())?;
+        finish("initdb", initdb.output()).map(drop)
+    }
+
+    /// Where test processes cache the output of `initdb`. Under nextest each test starts its own server, and a copy takes a
+    /// sixth of the CPU time of `initdb`. The name changes when PostgreSQL is upgraded.
+    fn template(&self) -> Option<PathBuf> {
+        let initdb = fs::metadata(self.binaries.join("initdb")).ok()?;
+        let owner = fs::metadata(self.directory.path()).ok()?.uid();
+        let name = format!("postgres-{owner}-{}-{}", initdb.ino(), initdb.mtime());
+        Some(crate::target_dir()?.join("tmp").join(name))
+    }
+
+    fn create_data_directory(&self) -> Result<(), PostgresError> {
+        let copy = |from: &Path, to: &Path| {
+            finish("cp", Command::new("cp").arg("-a").args([from, to]).output()).map(drop)
+        };
+        match self.template() {
+            None => self.initdb(),
+            Some(template) if template.exists() => copy(&template, &self.data()),
+            Some(template) => {
+                self.initdb()?;
+                // The rename publishes only a complete copy. It fails if another test was faster, which is harmless.
+                if let Ok(staging) = tempfile::tempdir_in(template.with_file_name("")) {
+                    let staged = staging.path().join("data");
+                    copy(&self.data(), &staged)?;
+                    let _ = fs::rename(staged, template);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn initialise(&self, options: &PostgresOptions) -> Result<(), PostgresError> {
+        self.create_data_directory()?;
         let switch = if options.durable { "on" } else { "off" };
         let mut settings = format!(
             "listen_addresses = '127.0.0.1'\nunix_socket_directories = ''\nmax_connections = 200\n\
@@ -516,9 +524,6 @@ mod tests {
 
     #[test]
     fn a_server_starts_keeps_its_data_over_a_crash_and_stops() {
-        if skipped() {
-            return;
-        }
         let server =
             Postgres::start(&PostgresOptions::default()).expect("a private PostgreSQL server");
         server.create_database("one").unwrap();

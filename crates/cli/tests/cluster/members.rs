@@ -11,11 +11,12 @@ use quorate_fabric::proto::common::{Block, Config, ConfigGroup};
 use quorate_fabric::proto::etcdraft::{ConfigMetadata, Consenter};
 use quorate_fabric::proto::msp::{FabricMspConfig, MspConfig};
 use quorate_fabric::proto::orderer::{BatchTimeout, ConsensusType};
+use quorate_testkit::machine;
 
 use crate::support::client::{Load, update};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Orderer, Rules};
-use crate::support::{Alone, until};
+use crate::support::until;
 
 /// The block whose configuration is in force, as an orderer has it.
 pub(crate) async fn latest_config(network: &Network, from: usize) -> Block {
@@ -134,7 +135,7 @@ fn trust(orderers: &mut ConfigGroup, authority: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consenter_is_added_and_counts() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start_with(4, 3, &Rules::default(), certify_elsewhere).await;
     let members = [0, 1, 2];
     network.leader(&members).await;
@@ -175,7 +176,7 @@ async fn a_consenter_is_added_and_counts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_leader_follows_and_comes_back() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let network = Network::start(4, 4, &Rules::default()).await;
     let all = [0, 1, 2, 3];
     network.leader(&all).await;
@@ -221,7 +222,7 @@ async fn a_removed_leader_follows_and_comes_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_orderer_leaves_the_channel_and_joins_again() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -286,7 +287,7 @@ fn rounds(log: &str, first: &str, second: &str) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consenter_that_was_added_anew_while_away_learns_its_new_id() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     network.leader(&[0, 1, 2]).await;
     let one = as_consenter(&network.orderers[0]);
@@ -319,7 +320,7 @@ async fn a_consenter_that_was_added_anew_while_away_learns_its_new_id() {
 /// new one. Whoever starts meanwhile must not take one for the other: what is for the old one would halt the orderer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_is_exchanged_in_two_steps() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
@@ -390,7 +391,7 @@ async fn a_certificate_is_exchanged_in_two_steps() {
 /// Of the two others that it knows one has gone, and will never say which term it is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_lost_its_log_and_missed_a_removal_finds_out_whom_to_ask() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(4, 3, &Rules::default()).await;
     network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0], 4, 18);

@@ -11,12 +11,13 @@ use std::{env, fs};
 
 use prost::Message as _;
 use quorate_orderer::store::Ledgers;
+use quorate_testkit::machine;
 
 use crate::members::{as_consenter, change, latest_config};
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
-use crate::support::{Alone, until};
+use crate::support::until;
 
 /// What an orderer says that orders, of either make.
 const ORDERS: &str = "Created block [";
@@ -90,7 +91,7 @@ async fn leave(network: &mut Network, load: &Load, members: &[usize], number: us
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_make_leads_the_other_and_brings_it_up_to_date() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let (all, ours, other) = ([0, 1, 2], [0, 1], 2);
     for (snapshot_bytes, by_snapshot) in [(10_000_000, false), (20_000, true)] {
         let rules = Rules {
@@ -119,7 +120,7 @@ async fn each_make_leads_the_other_and_brings_it_up_to_date() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consenters_of_each_make_come_and_go_under_the_other() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let ours = [0, 1];
     let mut network = mixed(5, 3, &[2, 4], &Rules::default()).await;
     network.leader(&[0, 1, 2]).await;
@@ -169,7 +170,7 @@ async fn consenters_of_each_make_come_and_go_under_the_other() {
 /// The guide's "Replace Fabric's orderers one after the other", under load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn orderers_of_the_other_make_are_replaced_in_place() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let (all, mut others) = ([0, 1, 2], vec![1, 2]);
     let mut network = mixed(3, 3, &others, &Rules::default()).await;
     network.leader(&all).await;

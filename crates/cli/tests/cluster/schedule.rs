@@ -5,12 +5,14 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::time::{Instant, sleep};
 
+use quorate_testkit::machine;
+
 use crate::members::latest_config;
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{Network, Rules};
 use crate::support::switch::Interruption;
-use crate::support::{Alone, Dice, now_micros, setting};
+use crate::support::{Dice, now_micros, setting};
 
 /// How many faults are drawn.
 const FAULTS: u64 = 18;
@@ -53,7 +55,7 @@ const KINDS: [Fault; 11] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_envelope_is_lost_whatever_happens() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let seed = setting("QUORATE_CLUSTER_SEED")
         .unwrap_or_else(|| u64::try_from(now_micros() % 1_000_000).unwrap());
     let faults = setting("QUORATE_CLUSTER_FAULTS").unwrap_or(FAULTS);

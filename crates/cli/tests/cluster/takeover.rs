@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use quorate_testkit::machine;
+
 use crate::support::client::{Answer, Books, Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{Network, Orderer, Rules};
-use crate::support::{Alone, PATIENCE, until};
+use crate::support::{PATIENCE, until};
 
 /// Leaders that end.
 const ENDS: usize = 3;
@@ -36,7 +38,7 @@ async fn a_leader_that_is_stopped_hands_over_before() {
 /// Ends the leader several times while clients send, and looks how soon another one serves and whether anything is lost.
 /// Each time an orderer that stays has to say `why` there is another leader, however busy the machine is.
 async fn takeovers(end: impl AsyncFn(&mut Orderer), why: &str) {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let rules = Rules {
         tick: 500,
         ..Rules::default()

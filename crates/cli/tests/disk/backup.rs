@@ -2,15 +2,17 @@
 
 use std::fs;
 
+use quorate_testkit::machine;
+
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
-use crate::support::{Alone, until};
+use crate::support::until;
 use crate::{channel, command, done, serves, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_orderer_comes_back_from_its_backup_without_being_asked_to_join() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -87,7 +89,7 @@ async fn a_lost_orderer_comes_back_from_its_backup_without_being_asked_to_join()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_channel_whose_consenters_have_all_lost_their_logs_goes_on_from_the_longest_ledger() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
@@ -174,7 +176,7 @@ async fn a_channel_whose_consenters_have_all_lost_their_logs_goes_on_from_the_lo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_orderer_alone_goes_on_without_its_log() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 4, 56);
@@ -212,7 +214,7 @@ async fn one_orderer_alone_goes_on_without_its_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_of_another_history_is_refused() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
@@ -279,7 +281,7 @@ async fn a_backup_of_another_history_is_refused() {
 /// All have lost their logs, and two their ledgers as well: these begin the channel again without what the third one has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_orderer_with_another_history_than_the_others_says_so_and_joins_them_again() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let (all, others, forked) = ([0, 1, 2], [0, 1], 2);
     network.leader(&all).await;

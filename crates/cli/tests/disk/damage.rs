@@ -2,15 +2,17 @@
 
 use std::fs;
 
+use quorate_testkit::machine;
+
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
-use crate::support::{Alone, until};
+use crate::support::until;
 use crate::{block_file, chain, command, done, rot, rot_end, segment, serves, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bit_that_flips_in_an_old_block_is_found_and_mended_from_a_backup() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -94,7 +96,7 @@ async fn a_bit_that_flips_in_an_old_block_is_found_and_mended_from_a_backup() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bit_that_flips_in_the_newest_block_keeps_one_channel_from_starting_until_it_is_joined_again()
  {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -153,7 +155,7 @@ async fn a_bit_that_flips_in_the_newest_block_keeps_one_channel_from_starting_un
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotten_index_mends_itself() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 4, 33);
@@ -175,7 +177,7 @@ async fn a_rotten_index_mends_itself() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotten_consensus_log_is_refused_and_can_be_moved_away() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;

@@ -8,10 +8,12 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quorate_testkit::machine;
+
 use crate::support::client::{Answer, Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
-use crate::support::{Alone, until};
+use crate::support::until;
 use crate::{block_file, command, segment};
 
 /// Above what an orderer's log file needs in these tests.
@@ -19,7 +21,7 @@ const LIMIT: u64 = 600;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_consensus_log_has_no_room_gives_way_and_comes_back_with_room() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     // Every block goes into the log twice, as an entry and in a snapshot: it is longer than the ledger.
     let rules = Rules {
         snapshot_bytes: 1,
@@ -71,7 +73,7 @@ async fn a_leader_whose_consensus_log_has_no_room_gives_way_and_comes_back_with_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_ledger_that_has_no_room_stops_its_channel_and_says_so() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(4, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -183,7 +185,7 @@ impl Drop for SmallDisk {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_orderer_whose_whole_disk_is_full_gives_way_and_comes_back_with_room() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::draw_up(3, 3, &Rules::default(), |_| ()).await;
     let all = [0, 1, 2];
     // Everything of one orderer is on it: log, ledger, snapshots.

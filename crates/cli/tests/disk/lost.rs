@@ -5,18 +5,19 @@ use std::ops::Range;
 
 use prost::Message as _;
 use quorate_testkit::folder;
+use quorate_testkit::machine;
 use tokio::time::sleep;
 
 use crate::support::client::{Answer, Books, Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::switch::Interruption;
-use crate::support::{Alone, Dice, now_micros, until};
+use crate::support::{Dice, now_micros, until};
 use crate::{command, serves};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_disk_is_filled_by_joining_again() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -49,7 +50,7 @@ async fn a_wiped_disk_is_filled_by_joining_again() {
 /// to it that it has forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_comes_back_old_is_put_right_by_the_leader() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -87,7 +88,7 @@ async fn a_disk_that_comes_back_old_is_put_right_by_the_leader() {
 /// that it has forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_disk_without_its_log_elects_nobody_while_those_who_know_are_away() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -133,7 +134,7 @@ async fn an_old_disk_without_its_log_elects_nobody_while_those_who_know_are_away
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_folders_and_logs_that_are_gone_do_no_harm() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
@@ -191,7 +192,7 @@ async fn a_consenter_that_has_missed_hundreds_of_blocks_fetches_them() {
     const MISSED: usize = 250;
     const AGAIN: usize = 60;
     const KILLS: usize = 5;
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     // The log keeps the last blocks only.
     let rules = Rules {
         snapshot_bytes: 1,
@@ -238,7 +239,7 @@ async fn a_newcomer_that_is_killed_on_its_way_goes_on_where_it_was() {
     const BLOCKS: usize = 300;
     const KILLS: usize = 12;
     const BUFFER: &str = "GENERAL_CLUSTER_REPLICATIONBUFFERSIZE";
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(2, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let books = fill(&network, 0, 0..BLOCKS).await;

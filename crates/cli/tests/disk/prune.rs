@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use crate::support::Alone;
+use quorate_testkit::machine;
+
 use crate::support::client::{Answer, Books, Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{Network, Rules};
@@ -13,7 +14,7 @@ const ENVELOPES: usize = 80;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_blocks_go_to_the_archive_and_the_channel_goes_on() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let rules = Rules {
         snapshot_bytes: 4_000_000,
         ..Rules::default()

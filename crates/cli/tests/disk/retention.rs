@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use crate::support::Alone;
+use quorate_testkit::machine;
+
 use crate::support::client::{Answer, transaction, transaction_in};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
@@ -26,7 +27,7 @@ fn size(folder: &std::path::Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_keeps_to_its_size_whatever_channels_ask_for() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     // The channels' own settings would let it grow for ever.
     let rules = Rules {
         snapshot_bytes: 1 << 30,

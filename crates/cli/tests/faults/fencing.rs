@@ -5,14 +5,15 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use quorate_testkit::postgres;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
+
+use quorate_testkit::machine;
 
 use crate::support::books::{self, Books};
 use crate::support::network::{Engine, Network, NodePlan, TAKEOVER, WAIT};
 use crate::support::payments::{Load, Payer, issue};
-use crate::support::{Alone, Chance, PATIENCE, millis, until, wanted};
+use crate::support::{Chance, PATIENCE, millis, until, wanted};
 
 const UNDER_WAY: usize = 8;
 const COINS: usize = 30;
@@ -31,14 +32,11 @@ async fn a_hot_node_that_was_stopped_writes_no_more_on_sqlite() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hot_node_that_was_stopped_writes_no_more_on_postgres() -> Result<()> {
-    if postgres::skipped() {
-        return Ok(());
-    }
     stops(Engine::Postgres, wanted("QUORATE_FAULT_ROUNDS", 4)?).await
 }
 
 async fn stops(engine: Engine, rounds: u64) -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut chance = Chance::new("fencing")?;
     let machines = ["whenLost = EXIT", "whenLost = STANDBY"];
     let plan = [

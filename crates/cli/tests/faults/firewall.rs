@@ -7,14 +7,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use quorate_testkit::machine;
 use quorate_testkit::ports::free_port;
-use quorate_testkit::postgres;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::network::{Engine, Network, NodePlan, get, run};
 use crate::support::payments::{Load, Payer, issue};
-use crate::support::{Alone, Chance, PATIENCE, books, millis, until, wanted};
+use crate::support::{Chance, PATIENCE, books, millis, until, wanted};
 
 /// Payments under way at a time in each direction, and coins to make them with.
 const UNDER_WAY: usize = 6;
@@ -155,9 +155,6 @@ async fn kills_of_floats_and_bridges_during_payments_lose_and_double_nothing() -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_of_floats_and_bridges_lose_and_double_nothing_on_postgres() -> Result<()> {
-    if postgres::skipped() {
-        return Ok(());
-    }
     kills(Engine::Postgres, wanted("QUORATE_FAULT_PAYMENTS", 50)?).await
 }
 
@@ -264,7 +261,7 @@ fn payer(network: &mut Network, payer: &str, payee: &str, prefix: &'static str) 
 }
 
 async fn kills(engine: Engine, payments: u64) -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut chance = Chance::new("firewall")?;
     let Stage {
         mut firewalls,
@@ -359,7 +356,7 @@ const HANG: Duration = Duration::from_secs(45);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bridge_or_float_that_hangs_is_left_for_the_other() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let Stage {
         mut firewalls,
         mut network,

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use quorate_rpc::Client;
+use quorate_testkit::machine;
 use quorate_testkit::ports::free_port;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use crate::support::network::{Engine, Network, NodePlan, Ports, client_of, get, run};
 use crate::support::payments::{Payer, issue};
-use crate::support::{Alone, PATIENCE, millis, until};
+use crate::support::{PATIENCE, millis, until};
 
 /// Where Debian installs it; not everybody has that on the path.
 const PROGRAM: &str = "/usr/sbin/haproxy";
@@ -93,7 +94,7 @@ fn with_environment_of(other: &Command) -> Command {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn traffic_follows_the_hot_machine_and_probes_are_harmless() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let front = Ports {
         p2p: free_port(),
         rpc: free_port(),

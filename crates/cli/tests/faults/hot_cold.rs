@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use quorate_ledger::TxId;
 use quorate_rpc::{Client, Event, TrackFrom};
-use quorate_testkit::postgres;
+use quorate_testkit::machine;
 use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -20,7 +20,7 @@ use crate::support::books::{self, Books};
 use crate::support::gate::Passage;
 use crate::support::network::{Engine, Network, NodePlan, WAIT, run};
 use crate::support::payments::{Load, Payer, Settled, issue};
-use crate::support::{Alone, Chance, PATIENCE, millis, until, wanted};
+use crate::support::{Chance, PATIENCE, millis, until, wanted};
 
 /// Pauses between payments of the two clients.
 const B_PAYS_EVERY: Duration = Duration::from_millis(150);
@@ -110,10 +110,7 @@ impl Kind {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_fails_no_payment_is_lost_or_doubled_and_one_writes_at_a_time() -> Result<()> {
-    if postgres::skipped() {
-        return Ok(());
-    }
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut chance = Chance::new("hot_cold")?;
     let plan = [
         NodePlan::hot_cold("Notary", &["whenLost = STANDBY", "whenLost = EXIT"])

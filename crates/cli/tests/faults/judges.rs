@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 
-use crate::support::Alone;
+use quorate_testkit::machine;
+
 use crate::support::books::{self, Books};
 use crate::support::network::{DatabasePlace, Engine, Network, NodePlan};
 use crate::support::payments::{Load, Payer, issue};
@@ -63,7 +64,7 @@ const FORGERIES: [(&str, &str, &str); 8] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forged_books_are_noticed() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let nodes = ["Notary", "PartyA", "PartyB"];
     let mut network = Network::make(Engine::Sqlite, &nodes.map(NodePlan::single)).await?;
     network.start().await?;

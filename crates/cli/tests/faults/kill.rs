@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use quorate_testkit::postgres;
 use tokio::time::{Instant, sleep};
+
+use quorate_testkit::machine;
 
 use crate::support::network::{Engine, Network, NodePlan};
 use crate::support::payments::{Load, Payer, issue};
-use crate::support::{Alone, Chance, books, millis, wanted};
+use crate::support::{Chance, books, millis, wanted};
 
 /// Payments under way at a time, and coins to make them with.
 const UNDER_WAY: usize = 12;
@@ -28,14 +29,11 @@ async fn kills_during_payments_lose_and_double_nothing_on_sqlite() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_during_payments_lose_and_double_nothing_on_postgres() -> Result<()> {
-    if postgres::skipped() {
-        return Ok(());
-    }
     kills(Engine::Postgres, wanted("QUORATE_FAULT_PAYMENTS", 1_000)?).await
 }
 
 async fn kills(engine: Engine, payments: u64) -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut chance = Chance::new("kill")?;
     let nodes = ["Notary", "PartyA", "PartyB"];
     let mut network = Network::make(engine, &nodes.map(NodePlan::single)).await?;

@@ -8,13 +8,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use quorate_testkit::machine;
 use quorate_testkit::postgres;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
 use crate::support::books::Books;
 use crate::support::network::{Engine, Machine, Network, NodePlan, USER, get, run};
-use crate::support::{Alone, PATIENCE, until};
+use crate::support::{PATIENCE, until};
 
 /// Runs a node that must refuse to start: everything it said.
 async fn refused(machine: &Machine) -> Result<String> {
@@ -47,7 +48,7 @@ fn check_names(text: &str, wanted: &[&str]) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interval_that_loses_the_lease_between_two_renewals_is_refused() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
     let network = Network::make(Engine::Sqlite, &plan).await?;
     for machine in &network.machines {
@@ -66,7 +67,7 @@ async fn an_interval_that_loses_the_lease_between_two_renewals_is_refused() -> R
 /// The instance's identity is machine name and base directory: a second process with the same is no other instance.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_process_in_the_same_directory_is_refused() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
     let mut network = Network::make(Engine::Sqlite, &plan).await?;
     network.start().await?;
@@ -104,7 +105,7 @@ async fn a_second_process_in_the_same_directory_is_refused() -> Result<()> {
 /// given out twice.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_that_was_edited_by_hand_passes_on_and_never_goes_back() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let plan = [NodePlan::hot_cold(
         "PartyB",
         &["whenLost = STANDBY", "whenLost = STANDBY"],
@@ -176,7 +177,7 @@ async fn a_lease_that_was_edited_by_hand_passes_on_and_never_goes_back() -> Resu
 /// Two machines of one node have the same keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_machine_with_other_keys_is_refused() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
     let mut network = Network::make(Engine::Sqlite, &plan).await?;
     let first = network.machine("PartyB/1");
@@ -192,7 +193,7 @@ async fn a_machine_with_other_keys_is_refused() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_schema_that_is_too_old_or_too_new_is_refused() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut network = Network::make(Engine::Sqlite, &[NodePlan::single("PartyB")]).await?;
     let machine = network.machine("PartyB");
     machine.configure(
@@ -281,10 +282,7 @@ async fn a_schema_that_is_too_old_or_too_new_is_refused() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_user_without_rights_is_refused() -> Result<()> {
-    if postgres::skipped() {
-        return Ok(());
-    }
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut network = Network::make(Engine::Postgres, &[NodePlan::single("PartyB")]).await?;
     let server = network.postgres.clone().context("this is on PostgreSQL")?;
     server.psql(
@@ -338,7 +336,7 @@ async fn clients_get_tls_and_peers_new_certificates() -> Result<()> {
     // The notary, which has to sign, is a peer.
     const PAY: &str =
         "flow start cash.Payment amount: 1, currency: GBP, recipient: O=PartyB, L=New York, C=US";
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let plan = ["Notary", "PartyB"].map(NodePlan::single);
     let mut network = Network::make(Engine::Sqlite, &plan).await?;
     network.start().await?;

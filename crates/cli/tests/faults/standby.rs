@@ -10,7 +10,7 @@ use quorate_cash::{Paid, Payment};
 use quorate_flow::Flow;
 use quorate_rpc::api::ClientId;
 use quorate_rpc::{Event, TrackFrom};
-use quorate_testkit::postgres;
+use quorate_testkit::machine;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::net::TcpStream;
@@ -21,7 +21,7 @@ use crate::support::network::{
     Engine, Machine, Network, NodePlan, TAKEOVER, UPDATE, WAIT, client_of, run,
 };
 use crate::support::payments::{CURRENCY, Payer, issue};
-use crate::support::{Alone, PATIENCE, millis, until};
+use crate::support::{PATIENCE, millis, until};
 
 /// Intervals at which nobody's lease lapses while a test has patience: whoever takes over does so for another reason.
 const LONG: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(120));
@@ -51,7 +51,7 @@ async fn check_closed(machine: &Machine) -> Result<()> {
 /// more than one; so does another when that one is asked to end, or to hand over. Nobody waits for a lease to lapse.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_opens_no_port_and_says_who_serves() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut node = NodePlan::hot_cold("PartyB", &["", "", ""]);
     node.intervals = LONG;
     let mut network = Network::make(Engine::Sqlite, &[node]).await?;
@@ -128,10 +128,7 @@ async fn a_standby_opens_no_port_and_says_who_serves() -> Result<()> {
 /// A standby that could not take over is not well, for people and for monitoring; nobody needs to start it again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_without_its_database_says_so_until_it_has_it_again() -> Result<()> {
-    if postgres::skipped() {
-        return Ok(());
-    }
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut node = NodePlan::hot_cold("PartyB", &["", ""]).with_database_gate();
     node.intervals = LONG;
     let mut network = Network::make(Engine::Postgres, &[node]).await?;
@@ -171,7 +168,7 @@ async fn a_standby_without_its_database_says_so_until_it_has_it_again() -> Resul
 /// `whenHeld = EXIT` ends soon after its start, `whenHeld = MANUAL` waits for a person.
 #[tokio::test(flavor = "multi_thread")]
 async fn when_held_says_whether_to_wait_to_end_or_to_ask() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let plan = [NodePlan::hot_cold(
         "PartyB",
         &["", "whenHeld = EXIT", "whenHeld = MANUAL"],
@@ -240,7 +237,7 @@ async fn when_held_says_whether_to_wait_to_end_or_to_ask() -> Result<()> {
 /// A machine of which nobody can tell whether it lives: the standby waits for the interval, and not longer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_holder_is_succeeded_when_its_lease_lapses() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
     let mut network = Network::make(Engine::Sqlite, &plan).await?;
     network.start().await?;
@@ -261,10 +258,7 @@ async fn a_stopped_holder_is_succeeded_when_its_lease_lapses() -> Result<()> {
 /// one that is an hour behind takes nothing late.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_machine_whose_clock_is_wrong_keeps_to_the_intervals() -> Result<()> {
-    if postgres::skipped() {
-        return Ok(());
-    }
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
     let mut network = Network::make(Engine::Postgres, &plan).await?;
     for (offset, ahead) in [("+1h", 3_600), ("-1h", -3_600)] {
@@ -317,7 +311,7 @@ async fn a_machine_whose_clock_is_wrong_keeps_to_the_intervals() -> Result<()> {
 /// What a client began on one machine it finds on the other: the flow, its result, the updates since its last cursor.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_finds_its_flows_and_updates_on_the_other_machine() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let plan = [
         NodePlan::single("Notary"),
         NodePlan::single("PartyA"),
@@ -413,7 +407,7 @@ async fn a_client_finds_its_flows_and_updates_on_the_other_machine() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes more than a minute; run it with --ignored"]
 async fn a_stopped_holder_is_succeeded_at_the_guides_intervals() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut node = NodePlan::hot_cold("PartyB", &["", ""]);
     node.intervals = (Duration::from_secs(20), Duration::from_secs(40));
     let mut network = Network::make(Engine::Sqlite, &[node]).await?;
@@ -437,10 +431,7 @@ async fn a_stopped_holder_is_succeeded_at_the_guides_intervals() -> Result<()> {
 /// that look for the node find the other one all the same.
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_find_the_new_machine_though_the_old_one_is_only_silent() -> Result<()> {
-    if postgres::skipped() {
-        return Ok(());
-    }
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let plan = [
         NodePlan::single("Notary"),
         NodePlan::single("PartyA"),

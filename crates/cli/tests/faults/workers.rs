@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use quorate_testkit::postgres;
 use tokio::time::{Instant, sleep};
+
+use quorate_testkit::machine;
 
 use crate::support::network::{Engine, Network, NodePlan};
 use crate::support::payments::{Load, Payer, issue};
-use crate::support::{Alone, Chance, books, millis, wanted};
+use crate::support::{Chance, books, millis, wanted};
 
 /// Payments under way at a time, and coins to make them with.
 const UNDER_WAY: usize = 8;
@@ -41,7 +42,7 @@ fn payer(network: &mut Network) -> Result<Payer> {
 /// One worker is killed and never comes back; then the other one is started again in its place.
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_go_on_with_the_worker_that_is_left() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     for dead in ["Worker1", "Worker2"] {
         let mut network = Network::make(Engine::Sqlite, &plan()).await?;
         network.start().await?;
@@ -97,10 +98,7 @@ async fn payments_go_on_with_the_worker_that_is_left() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_of_workers_lose_and_double_nothing_on_postgres() -> Result<()> {
-    if postgres::skipped() {
-        return Ok(());
-    }
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut chance = Chance::new("workers")?;
     let mut network = Network::make(Engine::Postgres, &plan()).await?;
     network.start().await?;
@@ -131,7 +129,7 @@ async fn kills_of_workers_lose_and_double_nothing_on_postgres() -> Result<()> {
 /// Two nodes that claim one notary and share no database do not get to serve.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_without_the_shared_database_does_not_serve() -> Result<()> {
-    let _alone = Alone::on_this_machine()?;
+    let _machine = machine::shared();
     let mut network = Network::make(Engine::Sqlite, &plan()).await?;
     let worker = network.machine("Worker2");
     let text = worker.configuration.clone();

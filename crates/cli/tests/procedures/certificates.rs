@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::support::Alone;
+use quorate_testkit::machine;
+
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{Network, Rules};
@@ -41,7 +42,7 @@ pub(crate) async fn come_back(network: &mut Network, number: usize, next: &Path)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_orderers_certificate_is_rotated_under_load() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     // With Fabric's ticks an election is long enough to be told from the breaks that a busy machine makes.
     let rules = Rules {
         tick: 500,
@@ -111,7 +112,7 @@ async fn every_orderers_certificate_is_rotated_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn between_update_and_restart_a_rotated_consenter_still_counts() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let rotated = network.leader(&all).await;
@@ -165,7 +166,7 @@ async fn between_update_and_restart_a_rotated_consenter_still_counts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sole_orderer_is_rotated_and_comes_back() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let operator = Operator::of(&network, 0);
@@ -221,7 +222,7 @@ async fn a_sole_orderer_is_rotated_and_comes_back() {
 /// The files were exchanged before the channel was told.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_a_new_certificate_too_early_says_so() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     network.orderers[0].stop().await;
@@ -261,7 +262,7 @@ async fn who_has_a_new_certificate_too_early_says_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_command_rotates_in_every_channel_and_one_takes_it_back() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;

@@ -8,10 +8,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quorate_testkit::machine;
+
 use crate::support::client::{Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Orderer, Rules};
-use crate::support::{Alone, until};
+use crate::support::until;
 use crate::tool::Operator;
 
 /// How long the certificates of these tests are valid, in days.
@@ -114,7 +116,7 @@ async fn status(operator: &Operator, orderer: &Orderer) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let all = [0, 1, 2];
     let mut network = Network::start_with(3, 3, &Rules::default(), |crypto| {
         renew_tls(crypto, 0..3, LIFE);
@@ -235,7 +237,7 @@ async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_separate_listeners_whose_certificates_have_all_expired_is_brought_back() {
     const SHIFT: &str = "GENERAL_CLUSTER_TLSHANDSHAKETIMESHIFT";
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let all = [0, 1, 2];
     // The log keeps everything: the channel does not name the ports for clients, so nobody could fetch blocks there.
     let rules = Rules {
@@ -329,7 +331,7 @@ fn replace(folder: &Path, former: &[u8], next: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_whose_tls_authority_has_expired_is_brought_back() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let all = [0, 1, 2];
     let mut network = Network::start_with(3, 3, &Rules::default(), |crypto| {
         renew_authority(crypto, LIFE);
@@ -400,7 +402,7 @@ async fn a_cluster_whose_tls_authority_has_expired_is_brought_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sole_orderer_whose_certificates_have_expired_is_brought_back() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start_with(1, 1, &Rules::default(), |crypto| {
         renew_tls(crypto, 0..1, LIFE);
         renew_identity(crypto, "orderers/orderer0.orderer.test", LIFE);
@@ -477,7 +479,7 @@ async fn a_sole_orderer_whose_certificates_have_expired_is_brought_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_and_administrators_who_have_expired_are_refused_and_have_their_ways() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::start_with(1, 1, &Rules::default(), |crypto| {
         renew_identity(crypto, "users/Admin@orderer.test", LIFE);
     })

@@ -2,16 +2,18 @@
 
 use std::fs;
 
+use quorate_testkit::machine;
+
 use crate::support::client::{Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
-use crate::support::{Alone, until};
+use crate::support::until;
 use crate::system_channel::genesis;
 use crate::tool::Operator;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_are_changed_by_options_and_by_a_file() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let operator = Operator::of(&network, 0);
@@ -161,7 +163,7 @@ async fn settings_are_changed_by_options_and_by_a_file() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_ticks_come_with_a_restart_of_one_orderer_after_the_other() {
     const FORMER: &str = "In this channel an election begins after 900ms";
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     // A little less than is advisable, so that the log tells which ticks an orderer has.
     let rules = Rules {
         tick: 90,
@@ -200,7 +202,7 @@ async fn other_ticks_come_with_a_restart_of_one_orderer_after_the_other() {
 async fn a_channel_whose_ticks_allow_no_leader_is_brought_back() {
     const OVERRIDE: &str = "CONSENSUS_TICKINTERVALOVERRIDE";
     const DANGER: &str = "In this channel an election begins after";
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     // With few ticks to an election the one under the override does not take long.
     let rules = Rules {
         tick: 200,
@@ -261,7 +263,7 @@ async fn a_channel_whose_ticks_allow_no_leader_is_brought_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_update_travels_from_organisation_to_organisation() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 2, 41);
@@ -384,7 +386,7 @@ async fn an_update_travels_from_organisation_to_organisation() {
 /// As where something before them ends TLS. Blocks are fetched there as well.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_do_without_tls_where_orderers_have_a_listener_of_their_own() {
-    let _alone = Alone::begin().await;
+    let _machine = machine::shared();
     let mut network = Network::draw_up(4, 3, &Rules::default(), |_| ()).await;
     let configtx = network.path().join("configtx.yaml");
     let mut profile = fs::read_to_string(&configtx).unwrap();

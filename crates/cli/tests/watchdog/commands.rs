@@ -123,9 +123,6 @@ fn tables_of_a_notarys_workers_are_made_by_the_command_that_the_refusal_names() 
 
 #[test]
 fn a_migration_that_hangs_is_ended_and_another_one_runs() {
-    if postgres::skipped() {
-        return;
-    }
     let server = Postgres::shared().unwrap();
     server.create_database("solo").unwrap();
     let base = BaseDirectory::new(&format!(
@@ -153,9 +150,6 @@ fn a_migration_that_hangs_is_ended_and_another_one_runs() {
 /// One database user owns the tables, and the node has another one: by the SQL and the commands of the guide.
 #[test]
 fn an_administrator_migrates_and_the_node_works_with_fewer_rights() {
-    if postgres::skipped() {
-        return;
-    }
     let guide = include_str!("../../../../docs/guide/database.md");
     let (_, script) = guide.split_once("```sql\n").unwrap();
     let (script, _) = script.split_once("```").unwrap();

@@ -131,9 +131,6 @@ fn a_standby_is_ready_for_systemd() {
 /// Systemd would end a start that takes too long, again and again, while the node waits for its database.
 #[test]
 fn a_standby_that_cannot_use_its_database_is_ready_for_systemd() {
-    if postgres::skipped() {
-        return;
-    }
     let server = Postgres::shared().unwrap();
     server.create_database("full").unwrap();
     let base = BaseDirectory::new(&format!(

@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt, stream};
 use quorate_messaging::Refusal;
 use quorate_runtime::Entropy;
-use quorate_testkit::hostile::more;
 use tokio::time::sleep;
 
 use crate::support::{Party, Relay, localhost};
@@ -27,7 +26,7 @@ const LARGE_BYTES: usize = 100_000;
 /// `QUORATE_MORE=10` tries ten times as many, or the one ten times: a seed repeats what is done, not how the threads take turns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_forgotten_whatever_happens() {
-    stream::iter(0..SEEDS * more() as u64)
+    stream::iter(0..SEEDS)
         .for_each_concurrent(AT_ONCE, |seed| async move {
             let run = AssertUnwindSafe(storm(seed)).catch_unwind().await;
             if let Err(panic) = run {
@@ -41,7 +40,7 @@ async fn nothing_is_forgotten_whatever_happens() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_seed() {
     if let Ok(seed) = std::env::var("QUORATE_SEED") {
-        for _ in 0..more() {
+        for _ in 0..10 {
             storm(seed.parse().unwrap()).await;
         }
     }

@@ -7,7 +7,6 @@ use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_rpc::ErrorCode;
 use quorate_rpc::api::{ClientId, FlowKey};
 use quorate_storage::{RpcAuditFilter, RpcAuditRecord, Store};
-use quorate_testkit::postgres;
 use serde_json::json;
 
 use crate::world::*;
@@ -110,9 +109,6 @@ async fn calls_are_recorded_with_user_parameters_and_permission_but_no_secrets()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_recorded_is_not_done() {
-    if postgres::skipped() {
-        return;
-    }
     let world = World::new(vec![plan("Refusing").on_postgres().with(AUDIT)]).await;
     let a = world.start("Refusing").await;
     let client = a.client().await;
@@ -139,9 +135,6 @@ async fn what_cannot_be_recorded_is_not_done() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn windows_of_the_active_instance_remove_what_is_outdated() {
-    if postgres::skipped() {
-        return;
-    }
     let maintenance = r#"enterpriseConfiguration {
   auditService { eventsToRecord = ALL }
   maintenanceMode { schedule = "* * * * * *", duration = "1s", rpcAuditDataRetentionPeriod = "100d" }

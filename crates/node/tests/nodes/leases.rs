@@ -9,7 +9,7 @@ use quorate_rpc::api::FlowState;
 use quorate_runtime::Clock;
 use quorate_storage::lease::{Attempt, Candidate, Holder, Policy};
 use quorate_storage::{CommitError, Error, Store};
-use quorate_testkit::postgres::{self, Postgres};
+use quorate_testkit::postgres::Postgres;
 use serde_json::json;
 use tokio::net::TcpStream;
 
@@ -65,9 +65,6 @@ async fn an_instance_whose_lease_was_taken_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_instance_that_cannot_renew_is_silent_before_another_may_take_over() {
-    if postgres::skipped() {
-        return;
-    }
     const WAIT: Duration = Duration::from_secs(4);
     let exclusion = exclusive(500, WAIT.as_millis() as u64);
     let world = World::new(vec![plan("PartyA").on_postgres().with(&exclusion)]).await;
@@ -168,9 +165,6 @@ async fn a_process_pauses_the_flows_of_before_once() {
 /// Nobody serves, and the database has no room for a change of hands.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_cannot_take_the_lease_is_not_well() {
-    if postgres::skipped() {
-        return;
-    }
     let exclusion = exclusive(120_000, 240_000);
     let world = World::new(vec![plan("Hindered").on_postgres().with(&exclusion)]).await;
     world.start("Hindered").await.stop().await;
@@ -204,9 +198,6 @@ async fn a_standby_that_cannot_take_the_lease_is_not_well() {
 /// The database's disk is full when an instance has the lease and is about to serve.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_instance_that_cannot_write_when_it_begins_to_serve_stands_by() {
-    if postgres::skipped() {
-        return;
-    }
     let exclusion = exclusive(120_000, 240_000);
     let exclusion = exclusion.replace("on = true", "on = true, whenLost = STANDBY");
     let world = World::new(vec![plan("Beginner").on_postgres().with(&exclusion)]).await;

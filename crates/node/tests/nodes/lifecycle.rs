@@ -87,9 +87,6 @@ async fn a_start_that_fails_leaves_nothing_behind() {
 /// while notaries are asked whether they work.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flow_with_damaged_rows_waits_with_its_mail() {
-    if postgres::skipped() {
-        return;
-    }
     let checking = plan("Damaged").with("notaryHealthCheck { waitPeriodSeconds = 1 }");
     let plans = vec![
         checking.on_postgres(),

@@ -80,9 +80,6 @@ async fn two_parties_pay_each_other_on_sqlite() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_parties_pay_each_other_on_postgres() {
-    if quorate_testkit::postgres::skipped() {
-        return;
-    }
     let plans = three().into_iter().map(Plan::on_postgres).collect();
     pay_and_look(World::new(plans).await).await;
 }

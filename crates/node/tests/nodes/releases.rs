@@ -13,7 +13,6 @@ use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
 use quorate_runtime::Clock;
 use quorate_storage::{Store, migrate};
-use quorate_testkit::postgres;
 use serde_json::json;
 
 use crate::world::*;
@@ -85,9 +84,6 @@ async fn without_notary(store: &Store) -> u64 {
 /// release stands by and is handed the node, and the former one is changed last. Flows of the former release go on.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_changes_its_release_and_its_tables_while_peers_pay() {
-    if postgres::skipped() {
-        return;
-    }
     let exclusion = "enterpriseConfiguration { mutualExclusionConfiguration { on = true, machineName = one, \
                      updateInterval = 500, waitInterval = 1500 } }";
     let shared = plan("PartyB").on_postgres().with(exclusion);

@@ -22,7 +22,7 @@ use quorate_storage::{
     CommitError, DatabaseUrl, Engine, Error, NotaryResult, Queued, Received, Reception, Refusal,
     Relevance, Store, UnitOfWork, Writer, migrate,
 };
-use quorate_testkit::postgres::{self, Postgres};
+use quorate_testkit::postgres::Postgres;
 use tokio::sync::{Semaphore, watch};
 
 /// How long anything may take.
@@ -47,7 +47,6 @@ pub(crate) async fn database(engine: Engine) -> Option<Db> {
             format!("sqlite:{}/node.db", directory.path().display()),
             None,
         ),
-        Engine::Postgres if postgres::skipped() => return None,
         Engine::Postgres => {
             let number = COUNTER.fetch_add(1, Ordering::Relaxed);
             let name = format!("notary_{}_{number}", std::process::id());

@@ -367,7 +367,7 @@ fn a_deposed_leader_gives_what_it_took_over_to_the_next() {
 /// `QUORATE_MORE=10` tries ten times as many.
 #[test]
 fn chains_agree_whatever_happens() {
-    let seeds = 1_000 * quorate_testkit::hostile::more() as u64;
+    let seeds = 1_000;
     std::thread::scope(|scope| {
         for half in 0..2 {
             scope.spawn(move || {

@@ -292,7 +292,7 @@ mod tests {
     use super::*;
     use crate::Options;
     use crate::database::{Database, Purpose};
-    use quorate_testkit::postgres::{self, Postgres};
+    use quorate_testkit::postgres::Postgres;
     use sqlx::ConnectOptions;
 
     fn statements() -> Vec<&'static crate::sql::Batch> {
@@ -346,9 +346,6 @@ mod tests {
     /// PostgreSQL plans each statement once, perhaps while all tables are empty, and then keeps to it.
     #[tokio::test]
     async fn postgres_finds_rows_by_their_keys_from_the_first_day_on() {
-        if postgres::skipped() {
-            return;
-        }
         let server = Postgres::shared().unwrap();
         let url = server.create_database("plans").unwrap();
         let database = Database::open(Options::new(url.parse().unwrap()))

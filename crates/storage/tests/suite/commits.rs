@@ -425,9 +425,6 @@ async fn attachments_are_kept_with_the_transactions_of_a_step_or_not_at_all(
 /// not is there once or not at all, and the numbers have no gap.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_of_the_server_loses_and_doubles_nothing() {
-    if quorate_testkit::postgres::skipped() {
-        return;
-    }
     use quorate_testkit::postgres::{Postgres, PostgresOptions};
     let server = tokio::task::spawn_blocking(|| {
         let server = Postgres::start(&PostgresOptions::default()).unwrap();

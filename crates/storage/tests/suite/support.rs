@@ -19,7 +19,7 @@ use quorate_storage::{
     CommitError, Committed, DatabaseUrl, Engine, Fence, Options, Received, Relevance, Store,
     UnitOfWork, Writer, WriterEnd, migrate,
 };
-use quorate_testkit::postgres::{self, Postgres};
+use quorate_testkit::postgres::Postgres;
 use tokio::task::JoinHandle;
 
 /// A database that is gone after the test.
@@ -44,7 +44,6 @@ pub(crate) async fn database(engine: Engine) -> Option<Db> {
             format!("sqlite:{}/node.db", directory.path().display()),
             None,
         ),
-        Engine::Postgres if postgres::skipped() => return None,
         Engine::Postgres => {
             let name = name.clone();
             let made = tokio::task::spawn_blocking(move || {

@@ -5,10 +5,8 @@ pub(crate) mod judge;
 pub(crate) mod network;
 pub(crate) mod switch;
 
-use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
-use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
 /// How long anything may take before the test gives up.
@@ -23,16 +21,6 @@ pub(crate) async fn until<T>(what: &str, mut condition: impl AsyncFnMut() -> Opt
         }
         assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
         sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// Whoever has this runs alone: tests that measure times would disturb each other.
-pub(crate) struct Alone(#[expect(dead_code)] MutexGuard<'static, ()>);
-
-impl Alone {
-    pub(crate) async fn begin() -> Self {
-        static TURN: OnceLock<Mutex<()>> = OnceLock::new();
-        Self(TURN.get_or_init(Mutex::default).lock().await)
     }
 }
 

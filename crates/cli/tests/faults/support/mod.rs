@@ -9,8 +9,6 @@ pub(crate) mod gate;
 pub(crate) mod network;
 pub(crate) mod payments;
 
-use std::fs::File;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -23,20 +21,6 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The variable that repeats a run: the seed that a former run has printed.
 const SEED: &str = "QUORATE_FAULT_SEED";
-
-/// Held while a test runs: these tests measure times, and each needs the whole machine. A lock on a file, because test
-/// runners may use a thread or a process for each test.
-#[derive(Debug)]
-pub(crate) struct Alone(#[expect(dead_code, reason = "the lock ends with the file")] File);
-
-impl Alone {
-    pub(crate) fn on_this_machine() -> Result<Self> {
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("faults.lock");
-        let file = File::create(&path).with_context(|| format!("creating {}", path.display()))?;
-        file.lock()?;
-        Ok(Self(file))
-    }
-}
 
 /// A number from the environment, if somebody wants more or less than the default.
 pub(crate) fn wanted(variable: &str, default: u64) -> Result<u64> {

@@ -1,0 +1,47 @@
+//! Shares the machine between tests that start real processes.
+//!
+//! Most of these tests wait for conditions and can run beside each other: they hold [`shared`]. A test that asserts an upper
+//! bound on a real duration needs the CPUs to itself: it holds [`exclusive`].
+//!
+//! `cargo test` runs one test binary at a time with a thread per test, so a lock in the process is enough. nextest runs each
+//! test in its own process and schedules them by the test group `exclusive` in `.config/nextest.toml`. [`exclusive`] checks that
+//! the test is in that group, so the code and the configuration cannot drift apart.
+
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+static MACHINE: RwLock<()> = RwLock::new(());
+
+/// Keeps exclusive tests from running until it is dropped.
+#[derive(Debug)]
+#[must_use = "bind it for the whole test"]
+pub struct Shared {
+    _guard: RwLockReadGuard<'static, ()>,
+}
+
+/// Keeps other process tests from running until it is dropped.
+#[derive(Debug)]
+#[must_use = "bind it for the whole test"]
+pub struct Exclusive {
+    _guard: RwLockWriteGuard<'static, ()>,
+}
+
+/// Blocks while an exclusive test runs. Call it once, at the start of the test: the lock is not reentrant.
+pub fn shared() -> Shared {
+    let guard = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
+    Shared { _guard: guard }
+}
+
+/// Blocks until no other process test runs. Call it once, at the start of the test: the lock is not reentrant.
+///
+/// # Panics
+/// Under nextest, if the test is not in the test group `exclusive`.
+pub fn exclusive() -> Exclusive {
+    if let Ok(group) = std::env::var("NEXTEST_TEST_GROUP") {
+        assert_eq!(
+            group, "exclusive",
+            "add this test to the group `exclusive` in .config/nextest.toml"
+        );
+    }
+    let guard = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
+    Exclusive { _guard: guard }
+}

@@ -1,0 +1,75 @@
+//! The two test tiers, and the seeds of randomised tests.
+//!
+//! The default tier runs small parameters with fixed seeds. The full tier (`./scripts/test --full`, or `TEST_TIER=full`) runs
+//! large parameters with fresh seeds. A test that belongs only to the full tier is marked `#[ignore = "full tier: <reason>"]`.
+//!
+//! The variables do not start with `QUORATE_`, because a node reads such variables as configuration overrides.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::ops::Range;
+use std::sync::OnceLock;
+
+const TIER_VARIABLE: &str = "TEST_TIER";
+const SEED_VARIABLE: &str = "TEST_SEED";
+
+/// Whether this run is in the full tier.
+///
+/// # Panics
+/// If `TEST_TIER` is set to anything but `full` or `default`.
+#[must_use]
+pub fn is_full() -> bool {
+    let tier = std::env::var(TIER_VARIABLE).unwrap_or_else(|_| "default".to_owned());
+    assert!(
+        tier == "full" || tier == "default",
+        "{TIER_VARIABLE}={tier} is not a tier; use 'default' or 'full'"
+    );
+    tier == "full"
+}
+
+/// Selects a test parameter by tier.
+#[must_use]
+pub fn scale<T>(default: T, full: T) -> T {
+    if is_full() { full } else { default }
+}
+
+/// The seed of this run: `TEST_SEED` if it is set, otherwise 0 in the default tier and a fresh number in the full tier.
+///
+/// Prints the variables that repeat the run. The test runner shows that line only if the test fails.
+///
+/// # Panics
+/// If `TEST_SEED` is not a number.
+#[must_use]
+#[expect(
+    clippy::print_stdout,
+    reason = "the test runner captures only `print!`"
+)]
+pub fn seed() -> u64 {
+    static FRESH: OnceLock<u64> = OnceLock::new();
+    // 48 bits, so that a caller can add a count or an offset without overflow.
+    let fresh = *FRESH.get_or_init(|| RandomState::new().hash_one(()) >> 16);
+    let seed = given_seed().unwrap_or(scale(0, fresh));
+    let tier = scale("default", "full");
+    println!("to repeat this run, set {TIER_VARIABLE}={tier} {SEED_VARIABLE}={seed}");
+    seed
+}
+
+/// Consecutive seeds starting at [`seed`]: `default` many in the default tier, `full` many in the full tier.
+#[must_use]
+pub fn seeds(default: u64, full: u64) -> Range<u64> {
+    let first = seed();
+    first..first + scale(default, full)
+}
+
+/// The seed for a `replay_seed` test, which runs one schedule of a simulation.
+///
+/// # Panics
+/// If `TEST_SEED` is not set to a number, so that such a test never passes without running.
+#[must_use]
+pub fn replay_seed() -> u64 {
+    given_seed().expect("TEST_SEED must be set to the seed to replay")
+}
+
+fn given_seed() -> Option<u64> {
+    let text = std::env::var(SEED_VARIABLE).ok()?;
+    Some(text.parse().expect("TEST_SEED must be a number"))
+}
