@@ -13,13 +13,11 @@
     reason = "all of this is tests, their helpers included"
 )]
 
+mod disk;
 mod members;
 mod mixed;
+mod procedures;
 mod schedule;
-#[allow(
-    dead_code,
-    reason = "the target `procedures` uses what is not used here"
-)]
 mod support;
 mod takeover;
 mod words;

@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stderr)]
 
 mod cluster;
+mod hostile;
 mod kill;
 mod measured;
 mod operations;

@@ -4,11 +4,11 @@ use std::fs;
 
 use quorate_testkit::machine;
 
+use super::{block_file, chain, command, done, rot, rot_end, segment, serves, text};
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::until;
-use crate::{block_file, chain, command, done, rot, rot_end, segment, serves, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bit_that_flips_in_an_old_block_is_found_and_mended_from_a_backup() {

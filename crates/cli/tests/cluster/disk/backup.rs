@@ -4,11 +4,11 @@ use std::fs;
 
 use quorate_testkit::machine;
 
+use super::{channel, command, done, serves, text};
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::until;
-use crate::{channel, command, done, serves, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_orderer_comes_back_from_its_backup_without_being_asked_to_join() {

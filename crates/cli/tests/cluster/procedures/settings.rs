@@ -4,12 +4,12 @@ use std::fs;
 
 use quorate_testkit::machine;
 
+use super::system_channel::genesis;
+use super::tool::Operator;
 use crate::support::client::{Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::until;
-use crate::system_channel::genesis;
-use crate::tool::Operator;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_are_changed_by_options_and_by_a_file() {

@@ -4,10 +4,10 @@ use std::fs;
 
 use quorate_testkit::machine;
 
+use super::{block_file, chain, command, done, serves, text};
 use crate::support::client::{Answer, Books, Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{Network, Rules};
-use crate::{block_file, chain, command, done, serves, text};
 
 /// One envelope of nearly 1 MB makes a block of its own; so many fill more than one block file of 64 MiB.
 const ENVELOPES: usize = 80;

@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use crate::frames::{
+use super::frames::{
     CONTINUATION, DATA, END_HEADERS, HEADERS, PING, RST_STREAM, SETTINGS, call, frame, hello,
     message, message_head,
 };
+use super::victim::{TRANSACTION, Victim};
 use crate::support::bytes;
-use crate::victim::{TRANSACTION, Victim};
 
 const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
 const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";

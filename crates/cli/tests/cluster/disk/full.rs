@@ -10,11 +10,11 @@ use std::process::Command;
 
 use quorate_testkit::machine;
 
+use super::{block_file, command, segment};
 use crate::support::client::{Answer, Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::until;
-use crate::{block_file, command, segment};
 
 /// Above what an orderer's log file needs in these tests.
 const LIMIT: u64 = 600;

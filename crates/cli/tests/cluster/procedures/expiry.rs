@@ -10,11 +10,11 @@ use std::process::Command;
 
 use quorate_testkit::machine;
 
+use super::tool::Operator;
 use crate::support::client::{Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Orderer, Rules};
 use crate::support::until;
-use crate::tool::Operator;
 
 /// How long the certificates of these tests are valid, in days.
 const LIFE: u32 = 30;

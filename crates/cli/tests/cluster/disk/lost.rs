@@ -8,12 +8,12 @@ use quorate_testkit::folder;
 use quorate_testkit::machine;
 use tokio::time::sleep;
 
+use super::{command, serves};
 use crate::support::client::{Answer, Books, Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::switch::Interruption;
 use crate::support::{Dice, now_micros, until};
-use crate::{command, serves};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_disk_is_filled_by_joining_again() {

@@ -10,9 +10,9 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
 
-use crate::frames::{END_HEADERS, HEADERS, call, frame, hello, message};
+use super::frames::{END_HEADERS, HEADERS, call, frame, hello, message};
+use super::victim::{TRANSACTION, Victim, open_files};
 use crate::support::{Line, bytes};
-use crate::victim::{TRANSACTION, Victim, open_files};
 
 const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
 const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";

@@ -4,10 +4,10 @@ use std::fs;
 
 use quorate_testkit::machine;
 
+use super::{channel, text};
 use crate::support::client::{Answer, transaction, transaction_in};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
-use crate::{channel, text};
 
 /// `Quorate.ConsensusLogSize`, the smallest there is.
 const LIMIT: u64 = 64 << 20;

@@ -11,12 +11,12 @@ use quorate_fabric::proto::common::{
 };
 use quorate_testkit::machine;
 
-use crate::certificates::come_back;
+use super::certificates::come_back;
+use super::tool::{Ended, Operator};
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::until;
-use crate::tool::{Ended, Operator};
 
 const SYSTEM: &str = "syschannel";
 

@@ -6,11 +6,11 @@ use quorate_fabric::config::ChannelConfig;
 use quorate_testkit::folder;
 use quorate_testkit::machine;
 
+use super::tool::Operator;
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::until;
-use crate::tool::Operator;
 
 /// The addresses of consenters and of orderers for clients, as an orderer has them.
 async fn addresses(network: &Network, from: usize) -> (Vec<String>, Vec<String>) {

@@ -1,14 +1,5 @@
 //! What becomes of real `quorate orderer` processes and their clients when disks are lost, come back old, rot or are full,
 //! and whether the ways out that are named lead out: `quorate orderer verify`, `backup`, `restore` and `prune`.
-//!
-//! Clusters, clients and the judge are those of the target `cluster`. One test runs at a time.
-
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::print_stdout,
-    reason = "all of this is tests, their helpers included"
-)]
 
 mod backup;
 mod damage;
@@ -16,15 +7,12 @@ mod full;
 mod lost;
 mod prune;
 mod retention;
-#[allow(dead_code, reason = "the target `cluster` uses the rest of it")]
-#[path = "../cluster/support/mod.rs"]
-mod support;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use support::network::{CHANNEL, Network, Orderer};
+use crate::support::network::{CHANNEL, Network, Orderer};
 
 /// How a command of the program ended.
 #[derive(Debug)]

@@ -7,9 +7,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Duration, timeout};
 
-use crate::frames::{END_HEADERS, HEADERS, call, frame, hello, message};
+use super::frames::{END_HEADERS, HEADERS, call, frame, hello, message};
+use super::victim::Victim;
 use crate::support::{Identity, Line, fixture};
-use crate::victim::Victim;
 
 /// Words with which a conversation may begin.
 fn beginnings() -> Vec<Vec<u8>> {

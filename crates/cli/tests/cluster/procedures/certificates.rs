@@ -8,11 +8,11 @@ use tokio::time::Instant;
 
 use quorate_testkit::machine;
 
+use super::system_channel::genesis;
+use super::tool::Operator;
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{Network, Rules};
-use crate::system_channel::genesis;
-use crate::tool::Operator;
 
 /// Waits for the end of `work`, and measures the longest time meanwhile in which nothing was acknowledged.
 async fn longest_silence<T>(load: &Load, work: impl Future<Output = T>) -> (T, Duration) {
