@@ -1,4 +1,4 @@
-//! The sentences of ARCHITECTURE.md that a machine can check.
+//! Checks the invariants of ARCHITECTURE.md that can be read from manifests and sources.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -26,11 +26,14 @@ fn manifests() -> BTreeMap<String, String> {
     found
 }
 
-/// The dependencies in one section of a manifest.
-fn dependencies(manifest: &str, section: &str) -> Vec<String> {
+/// The normal dependencies of a manifest, including the platform-specific ones.
+fn dependencies(manifest: &str) -> Vec<String> {
     manifest
         .split("\n[")
-        .filter(|part| part.starts_with(&format!("{section}]")))
+        .filter(|part| {
+            let header = part.lines().next().unwrap_or_default();
+            header == "dependencies]" || header.ends_with(".dependencies]")
+        })
         .flat_map(str::lines)
         .filter_map(|line| {
             let name = line.split(['.', ' ', '=']).next()?;
@@ -42,11 +45,13 @@ fn dependencies(manifest: &str, section: &str) -> Vec<String> {
         .collect()
 }
 
-fn sources(folder: &Path) -> Vec<(PathBuf, String)> {
+/// The path and text of every Rust file in `src/` of the crate `name`.
+fn sources(name: &str) -> Vec<(PathBuf, String)> {
     let mut all = Vec::new();
-    let mut folders = vec![folder.to_owned()];
+    let candidates = ["crates", "apps"].map(|parent| root().join(parent).join(name).join("src"));
+    let mut folders = vec![candidates.into_iter().find(|path| path.is_dir()).unwrap()];
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).into_iter().flatten() {
+        for entry in fs::read_dir(&folder).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 folders.push(path);
@@ -62,7 +67,7 @@ fn sources(folder: &Path) -> Vec<(PathBuf, String)> {
 #[test]
 fn only_storage_has_sql() {
     for (name, manifest) in manifests() {
-        let uses = dependencies(&manifest, "dependencies").contains(&"sqlx".to_owned());
+        let uses = dependencies(&manifest).contains(&"sqlx".to_owned());
         assert_eq!(uses, name == "storage", "crate {name} and sqlx");
     }
 }
@@ -72,7 +77,7 @@ fn pure_crates_have_neither_runtime_nor_input_and_output() {
     const IMPURE: [&str; 6] = ["tokio", "sqlx", "tonic", "axum", "rand", "fe2o3-amqp"];
     for (name, manifest) in manifests() {
         if ["identity", "ledger", "flow", "fabric", "cash"].contains(&name.as_str()) {
-            for dependency in dependencies(&manifest, "dependencies") {
+            for dependency in dependencies(&manifest) {
                 assert!(
                     !IMPURE.contains(&dependency.as_str()),
                     "{name} imports {dependency}"
@@ -81,7 +86,7 @@ fn pure_crates_have_neither_runtime_nor_input_and_output() {
         }
     }
     for name in ["ledger", "flow"] {
-        for (path, text) in sources(&root().join("crates").join(name).join("src")) {
+        for (path, text) in sources(name) {
             for ambient in [
                 "HashMap",
                 "HashSet",
@@ -118,10 +123,11 @@ fn crates_import_what_the_table_says() {
         let allowed = table
             .get(&name)
             .unwrap_or_else(|| panic!("crate {name} is not in the table of ARCHITECTURE.md"));
-        if allowed.starts_with("all of the above") || allowed.starts_with("everything") {
+        // The binary composes all other crates.
+        if name == "cli" {
             continue;
         }
-        for dependency in dependencies(&manifest, "dependencies") {
+        for dependency in dependencies(&manifest) {
             if let Some(ours) = dependency.strip_prefix("quorate-") {
                 let known = allowed.split(", ").any(|word| word == ours);
                 assert!(known, "{name} imports {ours}, the table allows: {allowed}");
@@ -134,15 +140,27 @@ fn crates_import_what_the_table_says() {
 fn only_runtime_spawns_tasks() {
     // The client of the API is used by programs that have no `runtime`; its one task ends with it.
     const EXEMPT: [&str; 3] = ["runtime", "rpc", "testkit"];
+    const SPAWNING: [&str; 6] = [
+        "tokio::spawn",
+        "task::spawn",
+        "spawn_blocking",
+        "spawn_local",
+        "JoinSet",
+        "TaskTracker",
+    ];
     for name in manifests()
         .into_keys()
         .filter(|name| !EXEMPT.contains(&name.as_str()))
     {
-        for (path, text) in sources(&root().join("crates").join(&name).join("src")) {
-            let spawns = text.contains("tokio::spawn") || text.contains("task::spawn");
+        for (path, text) in sources(&name) {
+            let spawns = SPAWNING.iter().any(|pattern| text.contains(pattern));
             let own_tests = path.file_name().is_some_and(|file| file == "tests.rs");
+            // Demos and benchmarks are not servers. Their tasks end when their `JoinSet` is dropped.
+            let tool = ["demo", "bench"]
+                .iter()
+                .any(|tool| path.starts_with(root().join("crates/cli/src").join(tool)));
             assert!(
-                !spawns || own_tests,
+                !spawns || own_tests || tool,
                 "{} spawns a task of its own",
                 path.display()
             );
