@@ -20,7 +20,7 @@ use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http};
 use sd_notify::NotifyState;
 use zeroize::Zeroizing;
 
-use crate::node::{ASKED, RESERVED_VARIABLES, banner, revision, stop_on_signals};
+use crate::node::{ASKED, RESERVED_VARIABLES, banner, stop_on_signals};
 use crate::watchdog::MISCONFIGURED;
 
 /// How long peers' connections may take to end. What is cut off loses nothing.
@@ -165,7 +165,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
             logs: control,
             version: Version {
                 version: crate::RELEASE.to_owned(),
-                commit: revision().to_owned(),
+                commit: crate::REVISION.to_owned(),
             },
             clock: Clock::system(),
         };

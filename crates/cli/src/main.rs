@@ -42,9 +42,15 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// The release of this program.
 pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
+/// The git commit that this program was built from, or `unknown`. Set by `build.rs`.
+pub(crate) const REVISION: &str = env!("BUILD_REVISION");
+
+/// What `--version` prints after the program's name.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_REVISION"), ")");
+
 /// A permissioned ledger between organisations that keeps working when machines fail.
 #[derive(Parser)]
-#[command(name = "quorate", version, propagate_version = true)]
+#[command(name = "quorate", version = VERSION, propagate_version = true)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

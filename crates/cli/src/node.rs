@@ -399,7 +399,7 @@ async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result
             logs,
             version: Version {
                 version: crate::RELEASE.to_owned(),
-                commit: revision().to_owned(),
+                commit: crate::REVISION.to_owned(),
             },
             clock: Clock::system(),
         };
@@ -410,7 +410,7 @@ async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result
         configuration,
         apps,
         release: crate::RELEASE.to_owned(),
-        revision: revision().to_owned(),
+        revision: crate::REVISION.to_owned(),
         clock: Clock::system(),
         entropy: Entropy::system(),
         metrics,
@@ -623,10 +623,6 @@ pub(crate) fn stop_on_signals(tasks: &Tasks) -> Result<()> {
         }
     });
     Ok(())
-}
-
-pub(crate) fn revision() -> &'static str {
-    option_env!("QUORATE_REVISION").unwrap_or("unknown")
 }
 
 pub(crate) fn banner() {

@@ -87,7 +87,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         show!(
             "orderer:\n Version: {}\n Commit SHA: {}",
             crate::RELEASE,
-            crate::node::revision()
+            crate::REVISION
         );
         return Ok(ExitCode::SUCCESS);
     }
@@ -124,7 +124,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
             Remark::Warning(text) => warn!(target: "localconfig", "{text}"),
         }
     }
-    info!(target: LOG, "Starting quorate {} ({}) as an orderer with {}", crate::RELEASE, crate::node::revision(), loaded.file.display());
+    info!(target: LOG, "Starting quorate {} ({}) as an orderer with {}", crate::RELEASE, crate::REVISION, loaded.file.display());
     raise_file_limit();
     let mut signals = signals()?;
     let tasks = Tasks::new("");
@@ -132,7 +132,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         options: loaded.options,
         version: Version {
             version: crate::RELEASE.to_owned(),
-            commit: crate::node::revision().to_owned(),
+            commit: crate::REVISION.to_owned(),
         },
         logs,
         metrics,

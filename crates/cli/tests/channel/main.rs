@@ -8,6 +8,7 @@ mod inspect;
 mod make;
 mod sign;
 mod update;
+mod version;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -244,6 +244,9 @@ async fn stage(engine: Engine) -> Result<Stage> {
     }
     for firewall in &firewalls {
         firewall.ready().await?;
+        let (_, version) = get(firewall.operations, "/version").await?;
+        let version: serde_json::Value = serde_json::from_str(&version)?;
+        assert_eq!(version["CommitSHA"], env!("BUILD_REVISION"));
     }
     Ok(Stage {
         firewalls,

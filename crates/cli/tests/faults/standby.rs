@@ -78,6 +78,9 @@ async fn a_standby_opens_no_port_and_says_who_serves() -> Result<()> {
             "{report}"
         );
         assert_eq!(cold.get("/healthz").await?.0, 200);
+        let (_, version) = cold.get("/version").await?;
+        let version: serde_json::Value = serde_json::from_str(&version)?;
+        assert_eq!(version["CommitSHA"], env!("BUILD_REVISION"));
         let status = run(&mut cold.command(&["status"]))?;
         ensure!(
             status.contains("role: standby") && status.contains(&holder),

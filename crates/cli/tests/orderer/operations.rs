@@ -67,6 +67,9 @@ async fn the_operations_endpoint_answers_as_recorded() {
     for case in cases.iter().filter(|case| text(case, "setup").is_empty()) {
         differences.extend(compare(&ask(&door, case).await, case));
     }
+    let version = door.ask("GET", "/version", &[], b"").await;
+    let version: Value = serde_json::from_str(&version.body).unwrap();
+    assert_eq!(version["CommitSHA"], env!("BUILD_REVISION"));
 
     let tls =
         fixture("crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/tls");

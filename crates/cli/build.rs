@@ -1,0 +1,65 @@
+//! Passes the git commit to the compiler as `BUILD_REVISION`, for `--version` and `/version`.
+//!
+//! `QUORATE_REVISION` overrides git, for builds from a source archive. Without either, the value is `unknown`.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+fn main() {
+    println!("cargo::rerun-if-env-changed=QUORATE_REVISION");
+    let revision = env::var("QUORATE_REVISION")
+        .ok()
+        .filter(|revision| !revision.is_empty())
+        .or_else(head_commit)
+        .unwrap_or_else(|| "unknown".to_owned());
+    println!("cargo::rustc-env=BUILD_REVISION={revision}");
+}
+
+fn head_commit() -> Option<String> {
+    // Sources that were unpacked inside another repository must not report that repository's commit.
+    let top_level = PathBuf::from(git(&["rev-parse", "--show-toplevel"])?);
+    if top_level.canonicalize().ok()? != workspace_root()? {
+        return None;
+    }
+    watch_head()?;
+    git(&["rev-parse", "--verify", "HEAD"])
+}
+
+/// Makes cargo rerun this script when `HEAD` moves.
+fn watch_head() -> Option<()> {
+    // In a linked worktree, `HEAD` is in the first directory and the branches are in the second.
+    let git_dir = PathBuf::from(git(&["rev-parse", "--absolute-git-dir"])?);
+    let common_dir = workspace_root()?.join(git(&["rev-parse", "--git-common-dir"])?);
+    let mut paths = vec![
+        git_dir.join("HEAD"),
+        git_dir.join("reftable"),
+        common_dir.join("reftable"),
+    ];
+    if let Some(branch) = git(&["symbolic-ref", "--quiet", "HEAD"]) {
+        // A packed branch has no file until it moves. Watch the directory in which the file will appear.
+        let file = common_dir.join(branch);
+        paths.push(file.ancestors().find(|path| path.exists())?.to_owned());
+    }
+    // A path that does not exist would make cargo rerun the script on every build.
+    for path in paths.iter().filter(|path| path.exists()) {
+        println!("cargo::rerun-if-changed={}", path.display());
+    }
+    Some(())
+}
+
+/// Cargo runs a build script in its package's directory.
+fn workspace_root() -> Option<PathBuf> {
+    Path::new("../..").canonicalize().ok()
+}
+
+/// Runs git in the workspace root. Returns its output, or `None` if git is missing or fails.
+fn git(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git")
+        .args(arguments)
+        .current_dir(workspace_root()?)
+        .output()
+        .ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    output.status.success().then(|| text.trim_end().to_owned())
+}
