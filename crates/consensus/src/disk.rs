@@ -25,8 +25,6 @@ pub trait Disk: Send + Sync {
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>>;
     /// Removes a file; those who have it open may go on reading it.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Gives a file a name that no other has. It is durable after [`Disk::sync`].
-    fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Makes the names of files durable.
     fn sync(&self) -> io::Result<()>;
     /// A file's whole name, for people.
@@ -133,10 +131,6 @@ impl Disk for Folder {
                 .write(true)
                 .open(self.path.join(name))?,
         ))
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.path.join(from), self.path.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

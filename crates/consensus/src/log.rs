@@ -5,10 +5,8 @@
 //! of the disk nothing is ever reported durable again, until the log is opened anew.
 //!
 //! [`record`] says what the bytes are, [`recovery`] how they are read, [`shelf`] where everything stands, [`journal`]
-//! how batches are written and old segments go, [`files`] how their files are used again; here are the types and the
-//! thread.
+//! how batches are written and old segments go; here are the types and the thread.
 
-mod files;
 mod journal;
 mod record;
 mod recovery;
@@ -125,8 +123,8 @@ pub struct LogOptions {
     pub segment_bytes: u64,
     /// When groups need more bytes of the log than this, [`Log::share`] says how many each may keep.
     pub needed_bytes: u64,
-    /// Random bytes for new segments, unknown to those whose data the log holds: they keep such data from passing for
-    /// records after a crash. The default's zeros are for tests.
+    /// Random bytes that mark the batch records of new segments. Clients must not know them: a batch record forged
+    /// inside an entry would make a torn write look like corruption. The default (zeros) is for tests.
     pub salt: [u8; 16],
 }
 
@@ -137,7 +135,7 @@ impl LogOptions {
         let bytes = bytes.max(MIN_LOG_BYTES);
         // The files may be twice as long as what is needed of them, and some segments more.
         Self {
-            segment_bytes: (bytes / 32).min(16 << 20),
+            segment_bytes: (bytes / 16).min(16 << 20),
             needed_bytes: bytes / 4,
             salt,
         }
@@ -153,7 +151,7 @@ impl Default for LogOptions {
 /// How much of the disk the log takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The length of all segments, in bytes. Files that are used again add up to three segments to that.
+    /// The length of all segments, in bytes.
     pub bytes: u64,
     /// Of that, what groups still need: what is not yet covered by snapshots.
     pub needed: u64,
@@ -259,6 +257,17 @@ pub enum LogError {
         offset: u64,
         /// What is wrong.
         reason: &'static str,
+    },
+    /// A segment has a format version that this program cannot read.
+    #[error(
+        "{file} has log format version {version}, but this program reads only version {}",
+        record::VERSION
+    )]
+    UnsupportedVersion {
+        /// The file.
+        file: String,
+        /// The version in the file's start record.
+        version: u32,
     },
     /// All records are valid, and yet a group is not complete.
     #[error(
@@ -564,8 +573,6 @@ fn write_all(mut journal: Journal, requests: &Receiver<Box<Request>>) {
             on_durable(result.clone());
         }
     }
-    // Spares the next start a warning, which would cut the same.
-    let _ = journal.trim();
 }
 
 fn collect(journal: &mut Journal, request: Request) -> OnDurable {

@@ -254,15 +254,6 @@ impl Disk for SimDisk {
         Ok(self.handle(&inner, file))
     }
 
-    /// Not atomic: a crash may leave both names, or none.
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut inner = self.lock();
-        inner.operate()?;
-        let file = inner.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
-        inner.names.insert(to.to_owned(), file);
-        Ok(())
-    }
-
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut inner = self.lock();
         inner.operate()?;

@@ -8,10 +8,9 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use super::files::Files;
-use super::record::{self, Record, Seal};
-use super::recovery::recover;
-use super::shelf::{Change, Place, SegmentFile, Shelf};
+use super::record::{self, Record};
+use super::recovery::{recover, segment_name};
+use super::shelf::{Change, Place, Segment, SegmentFile, Shelf};
 use super::{Compaction, LogError, LogOptions, MAX_SEGMENT_BYTES, Recovered, Usage, Write};
 use crate::GroupId;
 use crate::disk::Disk;
@@ -29,7 +28,7 @@ const RECORD_HEADERS: usize = 1024;
 pub(super) const ENOUGH_ROOM: u64 = u64::MAX;
 
 pub(super) struct Journal {
-    files: Files,
+    disk: Arc<dyn Disk>,
     options: LogOptions,
     shelf: Arc<Mutex<Shelf>>,
     /// The segment that is written, and its length.
@@ -59,7 +58,7 @@ enum Item {
 
 /// Records on their way to the disk.
 struct Batch {
-    seal: Seal,
+    segment: u64,
     offset: u64,
     bytes: Vec<u8>,
     changes: Vec<(GroupId, Place, Option<Change>)>,
@@ -68,9 +67,16 @@ struct Batch {
 impl Batch {
     fn put(&mut self, group: GroupId, last: bool, record: &Record, change: Option<Change>) {
         let offset = self.offset + self.bytes.len() as u64;
-        let length = record::put(&mut self.bytes, self.seal, self.offset, group, last, record);
+        let length = record::put(
+            &mut self.bytes,
+            self.segment,
+            self.offset,
+            group,
+            last,
+            record,
+        );
         let place = Place {
-            segment: self.seal.segment,
+            segment: self.segment,
             offset: offset as u32,
             length: length as u32,
         };
@@ -122,14 +128,13 @@ impl Journal {
             segment_bytes: options.segment_bytes.clamp(1, MAX_SEGMENT_BYTES),
             ..options
         };
-        let files = Files::open(Arc::clone(&disk), options.clone())?;
         let (shelf, recovered) = recover(&*disk)?;
         let newest = shelf
             .segments
             .last_key_value()
             .map(|(&number, segment)| (number, segment.length));
         let mut journal = Self {
-            files,
+            disk,
             options,
             shelf: Arc::new(Mutex::new(shelf)),
             head: 0,
@@ -210,18 +215,17 @@ impl Journal {
 
     fn batch(&mut self, queue: Vec<Queued>, queued: u64) -> Result<(), LogError> {
         if self.length >= self.options.segment_bytes {
-            self.trim()?;
             self.begin(self.head + 1, self.length)?;
         }
-        let file = self.head_file();
+        let file = Arc::clone(&self.lock().segments[&self.head].file);
         let mut batch = Batch {
-            seal: file.seal,
+            segment: self.head,
             offset: self.length,
             // Blocks are long: a buffer that grows by doubling would copy them, and hold twice as much.
             bytes: Vec::with_capacity(usize::try_from(queued).unwrap_or(0) + RECORD_HEADERS),
             changes: Vec::new(),
         };
-        record::put_batch(&mut batch.bytes, file.seal, self.length);
+        record::put_batch(&mut batch.bytes, self.head, self.length, file.salt);
         // First what is moved: it was chosen by what is durable now, and may be replaced by what follows.
         self.move_some(&mut batch, MOVE_BYTES.max(2 * queued))?;
         let mut known: HashMap<GroupId, bool> = HashMap::new();
@@ -269,27 +273,30 @@ impl Journal {
         Ok(())
     }
 
-    fn head_file(&self) -> Arc<SegmentFile> {
-        Arc::clone(&self.lock().segments[&self.head].file)
-    }
-
-    /// Cuts off what the head's file still holds of its former use, so that it ends with its last record.
-    pub(super) fn trim(&self) -> Result<(), LogError> {
-        let file = self.head_file();
-        if self.failure.get().is_none()
-            && file.handle.length().map_err(file.failed("measure"))? > self.length
-        {
-            file.handle
-                .truncate(self.length)
-                .map_err(file.failed("cut"))?;
-            file.handle.sync().map_err(file.failed("sync"))?;
-        }
-        Ok(())
-    }
-
     /// Begins a segment.
     fn begin(&mut self, number: u64, previous: u64) -> Result<(), LogError> {
-        let segment = self.files.begin(number, previous)?;
+        let name = segment_name(number);
+        let io = |operation| {
+            let file = self.disk.locate(&name);
+            move |error| LogError::io(operation, file, error)
+        };
+        let salt = self.options.salt;
+        let mut start = Vec::new();
+        record::put_start(&mut start, number, previous, salt);
+        let handle = self.disk.create(&name).map_err(io("create"))?;
+        handle.write_at(0, &start).map_err(io("write"))?;
+        // Recovery relies on the start record being durable before anything is written after it.
+        handle.sync().map_err(io("sync"))?;
+        self.disk.sync().map_err(io("sync"))?;
+        let segment = Segment {
+            file: Arc::new(SegmentFile {
+                handle,
+                location: self.disk.locate(&name),
+                salt,
+            }),
+            length: start.len() as u64,
+            live: 0,
+        };
         (self.head, self.length) = (number, segment.length);
         self.lock().segments.insert(number, segment);
         Ok(())
@@ -298,14 +305,16 @@ impl Journal {
     /// Lets old segments go, and decides whether what holds the oldest one has to move.
     fn clean(&mut self) -> Result<(), LogError> {
         loop {
-            let oldest = match self.lock().segments.first_entry() {
+            let (number, Segment { file, .. }) = match self.lock().segments.first_entry() {
                 Some(oldest) if *oldest.key() != self.head && oldest.get().live == 0 => {
-                    oldest.remove()
+                    oldest.remove_entry()
                 }
                 _ => break,
             };
             // One after the other and in order: a gap between segments would look like a loss.
-            self.files.retire(oldest)?;
+            let name = segment_name(number);
+            self.disk.remove(&name).map_err(file.failed("remove"))?;
+            self.disk.sync().map_err(file.failed("sync"))?;
             self.moving.clear();
         }
         let usage = self.lock().usage();

@@ -2,9 +2,10 @@
 //!
 //! A segment is a sequence of records. A record is a CRC-32C, the length of its body, and the body: a kind, flags, a
 //! group and what the kind says. All numbers are little-endian. The checksum covers, besides length and body, the
-//! record's place (segment and offset), so that a record is valid only where it was written. It is masked with the
-//! segment's salt: behind the log's end stand bytes that clients chose, and those must not pass for records. Start and
-//! batch records have the whole salt in place of a group.
+//! record's place (segment and offset), so that a record is valid only where it was written.
+//!
+//! Start and batch records carry the segment's random salt in place of a group. After a damaged record, recovery
+//! searches for a batch record at every offset, including inside entries. The salt keeps clients from forging one.
 //!
 //! | kind | says |
 //! |---|---|
@@ -15,7 +16,7 @@
 //! | remove | the group is gone |
 //!
 //! The last record of a write carries a flag; a write whose last record is not there does not count. Whatever
-//! changes in these bytes raises the version. Version 1 is still read: its salts are zeros, and its standings have no goal.
+//! changes in these bytes raises the version. Only the current version is read.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};
@@ -29,6 +30,8 @@ pub(super) const HEADER: usize = 8;
 const PREFIX: usize = 18;
 /// The whole of a batch record.
 pub(super) const BATCH: usize = HEADER + PREFIX;
+/// The length of a start record: magic, version and the previous segment's length follow the prefix.
+pub(super) const START_LENGTH: usize = HEADER + PREFIX + MAGIC.len() + 4 + 8;
 /// No record is longer. An entry has at most [`MAX_ENTRY_BYTES`](crate::MAX_ENTRY_BYTES), a snapshot too.
 pub(super) const MAX_BODY: u64 = (300 << 20) as u64;
 
@@ -36,7 +39,7 @@ pub(super) const MAX_BODY: u64 = (300 << 20) as u64;
 const MAX_NUMBER: u64 = 1 << 62;
 
 const MAGIC: &[u8; 8] = b"quorate\n";
-const VERSION: u32 = 2;
+pub(super) const VERSION: u32 = 3;
 const LAST: u8 = 1;
 
 const START: u8 = 1;
@@ -71,31 +74,22 @@ pub(super) struct Framed {
     pub(super) record: Record,
 }
 
-/// What ties records to their segment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Seal {
-    pub(super) segment: u64,
-    pub(super) salt: [u8; 16],
-}
+/// Random bytes that mark the start record and the batch records of a segment.
+pub(super) type Salt = [u8; 16];
 
-impl Seal {
-    /// For a file in which no foreign bytes can stand where a record is expected.
-    pub(super) fn unsalted(segment: u64) -> Self {
-        let salt = [0; 16];
-        Self { segment, salt }
-    }
-
-    /// What these bytes say of their segment, if they are the beginning of a start or a batch record.
-    pub(super) fn claimed(segment: u64, bytes: &[u8]) -> Option<Self> {
-        let salt = *bytes.get(..BATCH)?.last_chunk()?;
-        Some(Self { segment, salt })
-    }
+/// Reads the salt and the format version from the first bytes of a segment; `None` if the magic number is missing.
+///
+/// Does not verify the checksum, because another version may compute it differently.
+pub(super) fn peek_start(bytes: &[u8]) -> Option<(Salt, u32)> {
+    let (prefix, rest) = bytes.split_at_checked(HEADER + PREFIX)?;
+    let version = rest.strip_prefix(MAGIC)?.first_chunk()?;
+    Some((*prefix.last_chunk()?, u32::from_le_bytes(*version)))
 }
 
 /// Appends a record to `out`; `offset` is the place of `out`'s beginning in its segment. Answers the record's length.
 pub(super) fn put(
     out: &mut Vec<u8>,
-    seal: Seal,
+    segment: u64,
     offset: u64,
     group: GroupId,
     last: bool,
@@ -147,22 +141,27 @@ pub(super) fn put(
         }
     }
     let length = (out.len() - start - HEADER) as u32;
-    let sum = checksum(seal, offset + start as u64, length, &out[start + HEADER..]);
+    let sum = checksum(
+        segment,
+        offset + start as u64,
+        length,
+        &out[start + HEADER..],
+    );
     out[start..start + 4].copy_from_slice(&sum.to_le_bytes());
     out[start + 4..start + HEADER].copy_from_slice(&length.to_le_bytes());
     (out.len() - start) as u64
 }
 
-pub(super) fn put_batch(out: &mut Vec<u8>, seal: Seal, offset: u64) {
-    put(out, seal, offset, GroupId(seal.salt), true, &Record::Batch);
+pub(super) fn put_batch(out: &mut Vec<u8>, segment: u64, offset: u64, salt: Salt) {
+    put(out, segment, offset, GroupId(salt), true, &Record::Batch);
 }
 
-pub(super) fn put_start(out: &mut Vec<u8>, seal: Seal, previous: u64) {
+pub(super) fn put_start(out: &mut Vec<u8>, segment: u64, previous: u64, salt: Salt) {
     put(
         out,
-        seal,
+        segment,
         0,
-        GroupId(seal.salt),
+        GroupId(salt),
         true,
         &Record::Start { previous },
     );
@@ -173,7 +172,7 @@ pub(crate) fn snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     put(
         &mut out,
-        Seal::unsalted(snapshot.index),
+        snapshot.index,
         0,
         GroupId([0; 16]),
         true,
@@ -191,7 +190,7 @@ pub(crate) fn read_snapshot_file(bytes: &[u8], index: u64) -> Result<Snapshot, &
     if body_length(*header) != body.len() as u64 {
         return Err("it ends early");
     }
-    if !intact(Seal::unsalted(index), MAGIC.len() as u64, *header, body) {
+    if !intact(index, MAGIC.len() as u64, *header, body) {
         return Err("it does not match its checksum");
     }
     match decode(body)?.record {
@@ -230,13 +229,12 @@ fn put_snapshot(out: &mut Vec<u8>, snapshot: &Snapshot) {
 }
 
 /// The checksum of a record at its place.
-fn checksum(seal: Seal, offset: u64, length: u32, body: &[u8]) -> u32 {
+fn checksum(segment: u64, offset: u64, length: u32, body: &[u8]) -> u32 {
     let mut place = [0; 20];
-    place[..8].copy_from_slice(&seal.segment.to_le_bytes());
+    place[..8].copy_from_slice(&segment.to_le_bytes());
     place[8..16].copy_from_slice(&offset.to_le_bytes());
     place[16..].copy_from_slice(&length.to_le_bytes());
-    let mask = u128::from_le_bytes(seal.salt) as u32;
-    crc32c::crc32c_append(crc32c::crc32c(&place), body) ^ mask
+    crc32c::crc32c_append(crc32c::crc32c(&place), body)
 }
 
 /// The length of the body behind a header.
@@ -247,21 +245,21 @@ pub(super) fn body_length(header: [u8; HEADER]) -> u64 {
 }
 
 /// Whether header and body belong together and to this place.
-pub(super) fn intact(seal: Seal, offset: u64, header: [u8; HEADER], body: &[u8]) -> bool {
+pub(super) fn intact(segment: u64, offset: u64, header: [u8; HEADER], body: &[u8]) -> bool {
     let sum = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
-    sum == checksum(seal, offset, body.len() as u32, body)
+    sum == checksum(segment, offset, body.len() as u32, body)
 }
 
 /// Whether these bytes are a valid batch record at this place.
-pub(super) fn is_batch(seal: Seal, offset: u64, bytes: &[u8; BATCH]) -> bool {
+pub(super) fn is_batch(segment: u64, offset: u64, salt: Salt, bytes: &[u8; BATCH]) -> bool {
     let (header, body) = bytes.split_at(HEADER);
     let Ok(header) = <[u8; HEADER]>::try_from(header) else {
         return false;
     };
     body[0] == BATCH_KIND
         && body_length(header) == PREFIX as u64
-        && body.ends_with(&seal.salt)
-        && intact(seal, offset, header, body)
+        && body.ends_with(&salt)
+        && intact(segment, offset, header, body)
 }
 
 /// Understands a body whose checksum is right; the error says what it contains that no version of ours writes.
@@ -278,7 +276,7 @@ pub(super) fn decode(body: &[u8]) -> Result<Framed, &'static str> {
             if take::<8>(&mut rest)? != *MAGIC {
                 return Err("another magic number");
             }
-            if !(1..=VERSION).contains(&u32::from_le_bytes(take(&mut rest)?)) {
+            if u32::from_le_bytes(take(&mut rest)?) != VERSION {
                 return Err("a version that this program does not know");
             }
             Record::Start {
@@ -344,11 +342,7 @@ fn take_number(rest: &mut &[u8]) -> Result<u64, &'static str> {
 }
 
 fn take_goal(rest: &mut &[u8]) -> Result<Goal, &'static str> {
-    let (term, index) = match rest {
-        // Out of reach, until a leader names one.
-        [] => (0, MAX_NUMBER),
-        _ => (take_number(rest)?, take_number(rest)?),
-    };
+    let (term, index) = (take_number(rest)?, take_number(rest)?);
     Ok(Goal { term, index })
 }
 
@@ -472,29 +466,26 @@ mod tests {
     proptest! {
         #[test]
         fn what_was_put_is_decoded_at_its_place_only(
-            record in records(), group: [u8; 16], last: bool, segment: u64, salt: [u8; 16], offset in 0_u64..1 << 32
+            record in records(), group: [u8; 16], last: bool, segment: u64, offset in 0_u64..1 << 32
         ) {
             let mut bytes = Vec::new();
-            let seal = Seal { segment, salt };
-            put(&mut bytes, seal, offset, GroupId(group), last, &record);
+            put(&mut bytes, segment, offset, GroupId(group), last, &record);
             let (header, body) = bytes.split_first_chunk::<HEADER>().unwrap();
             prop_assert_eq!(body_length(*header), body.len() as u64);
-            prop_assert!(intact(seal, offset, *header, body));
-            prop_assert!(!intact(seal, offset + 1, *header, body));
-            for other in [Seal { segment: segment ^ 1, salt }, Seal { segment, salt: salt.map(|byte| !byte) }] {
-                prop_assert!(!intact(other, offset, *header, body));
-            }
+            prop_assert!(intact(segment, offset, *header, body));
+            prop_assert!(!intact(segment, offset + 1, *header, body));
+            prop_assert!(!intact(segment ^ 1, offset, *header, body));
             prop_assert_eq!(decode(body).unwrap(), Framed { group: GroupId(group), last, record });
         }
 
         #[test]
         fn no_flipped_bit_goes_unnoticed(record in records(), at: prop::sample::Index, bit in 0_u8..8) {
             let mut bytes = Vec::new();
-            put(&mut bytes, Seal::unsalted(7), 0, GroupId([1; 16]), true, &record);
+            put(&mut bytes, 7, 0, GroupId([1; 16]), true, &record);
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
             let (header, body) = bytes.split_first_chunk::<HEADER>().unwrap();
-            prop_assert!(body_length(*header) != body.len() as u64 || !intact(Seal::unsalted(7), 0, *header, body));
+            prop_assert!(body_length(*header) != body.len() as u64 || !intact(7, 0, *header, body));
         }
 
         #[test]
@@ -505,7 +496,7 @@ mod tests {
             framed.extend_from_slice(&body);
             if let Ok(framed) = decode(&framed) {
                 let mut bytes = Vec::new();
-                put(&mut bytes, Seal::unsalted(0), 0, framed.group, framed.last, &framed.record);
+                put(&mut bytes, 0, 0, framed.group, framed.last, &framed.record);
                 prop_assert_eq!(decode(&bytes[HEADER..]).unwrap(), framed);
             }
         }

@@ -1,15 +1,13 @@
 //! Reading the log from the disk.
 //!
-//! Only what was not yet synced can be torn, and that is the end of the last segment: it is cut, together with what
-//! the file still holds of a former use. A damaged record with a valid batch record somewhere behind it was durable
-//! once: then the disk has lost what it confirmed, and nothing is opened. So is a segment that is missing between others
-//! or shorter than its successor says.
+//! Only what was not yet synced can be torn, and that is the end of the last segment: it is cut. A damaged record
+//! with a valid batch record somewhere behind it was durable once: then the disk has lost what it confirmed, and
+//! nothing is opened. So is a segment that is missing between others or shorter than its successor says.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::files::{segment_name, segment_number};
-use super::record::{self, BATCH, Framed, HEADER, MAX_BODY, Record, Seal};
+use super::record::{self, BATCH, Framed, HEADER, MAX_BODY, Record, START_LENGTH, Salt};
 use super::shelf::{GroupIndex, Place, Segment, SegmentFile, Shelf, Slot};
 use super::{LogError, Recovered, Standing};
 use crate::disk::{Disk, File};
@@ -18,6 +16,16 @@ use crate::{GroupId, Membership, Snapshot};
 
 /// How much is read from a segment at once; a longer record is read alone.
 const WINDOW: u64 = 1 << 20;
+
+/// The name of a segment's file.
+pub(super) fn segment_name(number: u64) -> String {
+    format!("{number:016x}.segment")
+}
+
+fn segment_number(name: &str) -> Option<u64> {
+    let number = u64::from_str_radix(name.strip_suffix(".segment")?, 16).ok()?;
+    (segment_name(number) == name).then_some(number)
+}
 
 /// Reads everything. Answers what the groups' places are and what the groups were.
 pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogError> {
@@ -56,22 +64,36 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogErr
             start: 0,
         };
         let start = reader
-            .bytes(0, length.min(BATCH as u64))
+            .bytes(0, length.min(START_LENGTH as u64))
             .map_err(io("read"))?;
-        let seal = Seal::claimed(number, start).unwrap_or(Seal::unsalted(number));
+        let salt = match record::peek_start(start) {
+            Some((salt, record::VERSION)) => salt,
+            Some((_, version)) => {
+                let file = disk.locate(&name);
+                return Err(LogError::UnsupportedVersion { file, version });
+            }
+            // The start record is torn or damaged, so the scan stops there and the salt is not used.
+            None => Salt::default(),
+        };
         let scanned = scan(
             &mut reader,
-            seal,
+            number,
             previous.map(|(_, length)| length),
             &mut builders,
         )
         .map_err(|fault| fault.into_error(disk.locate(&name)))?;
         if let Some(damage) = scanned.damage {
-            if !newest
-                || reader
-                    .batch_behind(seal, scanned.valid)
+            let was_durable = if !newest {
+                true
+            } else if scanned.valid == 0 {
+                // The start record is synced before anything is written after it.
+                length > START_LENGTH as u64
+            } else {
+                reader
+                    .batch_behind(number, scanned.valid, salt)
                     .map_err(io("read"))?
-            {
+            };
+            if was_durable {
                 return Err(LogError::corrupt(
                     disk.locate(&name),
                     scanned.damaged,
@@ -82,8 +104,7 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogErr
                 tracing::warn!(
                     file = disk.locate(&name),
                     offset = scanned.valid,
-                    "the log was not closed: {} bytes behind its last complete write are cut, which were never confirmed or are \
-                     left from the file's former use ({damage})",
+                    "truncating an incomplete write of {} bytes at the end of the log: {damage}",
                     length - scanned.valid
                 );
             }
@@ -112,7 +133,7 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogErr
                 file: Arc::new(SegmentFile {
                     handle: file,
                     location: disk.locate(&name),
-                    seal,
+                    salt,
                 }),
                 length: scanned.valid,
                 live: 0,
@@ -177,7 +198,7 @@ impl Fault {
 
 fn scan(
     reader: &mut Reader<'_>,
-    seal: Seal,
+    segment: u64,
     previous: Option<u64>,
     builders: &mut HashMap<GroupId, Builder>,
 ) -> Result<Scanned, Fault> {
@@ -190,7 +211,7 @@ fn scan(
     let mut offset = 0;
     let mut pending = Vec::new();
     while offset < reader.length {
-        let framed = match reader.record(seal, offset)? {
+        let framed = match reader.record(segment, offset)? {
             Ok(framed) => framed,
             Err(damage) => {
                 scanned.damaged = offset;
@@ -221,7 +242,7 @@ fn scan(
                 let last = framed.last;
                 pending.push((
                     Place {
-                        segment: seal.segment,
+                        segment,
                         offset: offset as u32,
                         length: length as u32,
                     },
@@ -410,7 +431,7 @@ impl Reader<'_> {
     #[allow(clippy::type_complexity)]
     fn record(
         &mut self,
-        seal: Seal,
+        segment: u64,
         offset: u64,
     ) -> std::io::Result<Result<(&[u8], u64), &'static str>> {
         let left = self.length - offset;
@@ -428,26 +449,24 @@ impl Reader<'_> {
         }
         let whole = self.bytes(offset, HEADER as u64 + length)?;
         let body = &whole[HEADER..];
-        Ok(if record::intact(seal, offset, header, body) {
+        Ok(if record::intact(segment, offset, header, body) {
             Ok((body, HEADER as u64 + length))
         } else {
             Err("a record does not match its checksum")
         })
     }
 
-    /// Whether a valid batch record stands anywhere behind `offset`. If that is 0 the start is damaged, and the salt may
-    /// be too: then any counts.
-    fn batch_behind(&mut self, seal: Seal, offset: u64) -> std::io::Result<bool> {
+    /// Whether a valid batch record stands anywhere behind `offset`.
+    fn batch_behind(&mut self, segment: u64, offset: u64, salt: Salt) -> std::io::Result<bool> {
         let mut at = offset;
         while at + BATCH as u64 <= self.length {
             let take = (self.length - at).min(WINDOW);
             let bytes = self.bytes(at, take)?;
             let found = bytes.windows(BATCH).zip(at..).any(|(candidate, at)| {
-                let claimed = Seal::claimed(seal.segment, candidate).filter(|_| offset == 0);
                 at > offset
                     && candidate
                         .first_chunk()
-                        .is_some_and(|batch| record::is_batch(claimed.unwrap_or(seal), at, batch))
+                        .is_some_and(|batch| record::is_batch(segment, at, salt, batch))
             });
             if found {
                 return Ok(true);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::{Entry, HardState};
 
-use super::record::{self, HEADER, Record, Seal};
+use super::record::{self, HEADER, Record, Salt};
 use super::{LogError, Standing, Usage};
 use crate::disk::File;
 use crate::{GroupId, Snapshot};
@@ -26,10 +26,9 @@ pub(super) struct Slot {
     pub(super) term: u64,
 }
 
-/// One piece of the log.
+/// One file of the log.
 pub(super) struct Segment {
     pub(super) file: Arc<SegmentFile>,
-    /// Where its records end. The file of the newest segment may be longer.
     pub(super) length: u64,
     /// Bytes of records in it that are still needed.
     pub(super) live: u64,
@@ -247,12 +246,12 @@ pub(super) enum Change {
     Copy { index: u64 },
 }
 
-/// A segment's file. It is not used for another segment while anybody but the shelf holds this.
+/// A segment's open file.
 pub(super) struct SegmentFile {
     pub(super) handle: Arc<dyn File>,
     /// Its whole name, for people.
     pub(super) location: String,
-    pub(super) seal: Seal,
+    pub(super) salt: Salt,
 }
 
 impl SegmentFile {
@@ -297,7 +296,7 @@ impl SegmentFile {
         let (header, body) = bytes
             .split_first_chunk::<HEADER>()
             .ok_or_else(|| damaged("a record ends early"))?;
-        if !record::intact(self.seal, offset, *header, body) {
+        if !record::intact(place.segment, offset, *header, body) {
             return Err(damaged("a record does not match its checksum"));
         }
         let framed = record::decode(body).map_err(damaged)?;

@@ -6,18 +6,17 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 
 use bytes::Bytes;
+use quorate_testkit::tier;
 use raft::eraftpb::{Entry, HardState};
 
 use super::journal::Journal;
+use super::recovery::segment_name;
 use super::*;
 use crate::disk::Folder;
 use crate::simulation::{Dice, Fault};
 
 /// Small, so that segments roll and move all the time.
 const SEGMENT_BYTES: u64 = 2000;
-
-/// Seeds of one run; a failing one is printed.
-const SEEDS: u64 = 1500;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
@@ -252,15 +251,23 @@ fn live_through(seed: u64) {
 
 #[test]
 fn nothing_that_was_durable_is_lost_and_nothing_is_invented() {
-    for seed in 0..SEEDS {
-        live_through(seed);
+    for seed in tier::seeds(300, 3000) {
+        assert!(
+            std::panic::catch_unwind(|| live_through(seed)).is_ok(),
+            "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus --run-ignored only log::tests::replay_seed"
+        );
     }
+}
+
+#[test]
+#[ignore = "replays the schedule given by TEST_SEED"]
+fn replay_seed() {
+    live_through(tier::replay_seed());
 }
 
 /// Their names, the oldest first.
 fn segments(disk: &SimDisk) -> Vec<String> {
     let mut names = disk.list().unwrap();
-    names.retain(|name| files::segment_number(name).is_some());
     names.sort();
     names
 }
@@ -274,7 +281,7 @@ fn filled(disk: &SimDisk, writes: u64) -> (String, u64) {
     let newest = || {
         let shelf = shelf.lock().unwrap();
         let (&number, segment) = shelf.segments.last_key_value().unwrap();
-        (files::segment_name(number), segment.length)
+        (segment_name(number), segment.length)
     };
     let mut last = newest();
     for _ in 0..writes {
@@ -319,6 +326,11 @@ fn a_flipped_bit_in_what_was_durable_is_refused_with_its_place() {
             }
             // It contained what was moved out of a segment that is gone.
             Err(LogError::Inconsistent { .. }) => assert!(*name == newest && offset >= batch),
+            // The bit is in the version field of the start record.
+            Err(LogError::UnsupportedVersion { file, .. }) => {
+                assert!(file.ends_with(name) && (34..38).contains(&offset));
+                refused += 1;
+            }
             Err(error) => panic!("{error}"),
             // Nobody can tell the last batch from one that was never finished.
             Ok(_) => {
@@ -363,41 +375,77 @@ fn install(journal: &mut Journal, data: &[u8]) {
 /// Data that fill a segment.
 const FILLING: [u8; SEGMENT_BYTES as usize] = [7; _];
 
-#[test]
-fn what_a_client_has_left_in_a_file_is_no_record_of_its_next_segment() {
-    // The first segment's file becomes the third. Answers where that one ends, which is where the data began.
-    let leave = |disk: &SimDisk, data: &[u8]| {
-        let (mut journal, _) = open(disk).unwrap();
-        for data in [data, &FILLING, &[]] {
-            install(&mut journal, data);
-        }
-        journal.shelf().lock().unwrap().segments[&3].length
-    };
-    let end = leave(&SimDisk::new(0), &FILLING);
-    let (mut forged, guess) = (Vec::new(), record::Seal::unsalted(3));
-    record::put(
-        &mut forged,
-        guess,
-        end,
-        gid(1),
-        true,
-        &record::Record::Remove,
-    );
-    record::put_batch(&mut forged, guess, end);
-    forged.extend(FILLING);
-
-    let disk = SimDisk::new(0);
-    leave(&disk, &forged);
-    let mut left = vec![0; forged.len()];
-    let third = disk.open(&files::segment_name(3)).unwrap();
-    third.read_at(end, &mut left).unwrap();
-    assert_eq!(left, forged);
-    disk.crash();
-    assert_eq!(open(&disk).unwrap().1.len(), 1);
+fn contents(disk: &SimDisk, name: &str) -> Vec<u8> {
+    let file = disk.open(name).unwrap();
+    let mut bytes = vec![0; file.length().unwrap() as usize];
+    file.read_at(0, &mut bytes).unwrap();
+    bytes
 }
 
 #[test]
-fn a_file_that_somebody_reads_is_not_used_again() {
+fn no_old_bytes_remain_after_the_end_of_the_log() {
+    const SECRET: &[u8] = b"data of a deleted segment";
+    let disk = SimDisk::new(0);
+    let (mut journal, _) = open(&disk).unwrap();
+    install(&mut journal, &SECRET.repeat(100));
+    // Each round starts a new segment with a short write, deletes the previous segment, and fills the new one.
+    for data in [&[][..], &FILLING].repeat(4) {
+        install(&mut journal, data);
+        let shelf = journal.shelf();
+        let shelf = shelf.lock().unwrap();
+        let (&number, head) = shelf.segments.last_key_value().unwrap();
+        assert_eq!(segments(&disk), [segment_name(number)]);
+        let bytes = contents(&disk, &segment_name(number));
+        assert_eq!(bytes.len() as u64, head.length);
+        assert!(!bytes.windows(SECRET.len()).any(|window| window == SECRET));
+    }
+}
+
+#[test]
+fn forged_batch_record_does_not_turn_a_torn_write_into_corruption() {
+    // Writes a batch record as client data, damages the write before that record, and reopens the log.
+    let reopen = |guess: fn(record::Salt) -> record::Salt| {
+        let disk = SimDisk::new(0);
+        let (mut journal, _) = open(&disk).unwrap();
+        let salt = journal.shelf().lock().unwrap().segments[&1].file.salt;
+        let end = || contents(&disk, &segment_name(1)).len();
+        let empty = end();
+        install(&mut journal, &[]);
+        // The data are the last bytes of a write, and the next write has the same overhead as this one.
+        let (write_start, data_start) = (end(), 2 * end() - empty);
+        let mut forged = Vec::new();
+        record::put_batch(&mut forged, 1, data_start as u64, guess(salt));
+        install(&mut journal, &forged);
+        disk.flip(&segment_name(1), write_start + record::BATCH, 0);
+        disk.crash();
+        open(&disk).map(|(_, recovered)| recovered.len())
+    };
+    assert_eq!(reopen(|_| [0; 16]).unwrap(), 1);
+    // The forgery works with the right salt, so it is the salt that protects the log.
+    assert!(matches!(reopen(|salt| salt), Err(LogError::Corrupt { .. })));
+}
+
+#[test]
+fn damaged_start_record_is_corruption_if_data_follows_it() {
+    for has_data in [false, true] {
+        let disk = SimDisk::new(0);
+        let (mut journal, _) = open(&disk).unwrap();
+        if has_data {
+            install(&mut journal, &[]);
+        }
+        let name = segment_name(1);
+        let zeros = vec![0; contents(&disk, &name).len()];
+        disk.open(&name).unwrap().write_at(0, &zeros).unwrap();
+        match open(&disk) {
+            Ok(_) => assert!(!has_data),
+            Err(LogError::Corrupt { offset: 0, .. }) => assert!(has_data),
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+#[test]
+fn deleted_segment_stays_readable_for_an_open_reader() {
     let (mut journal, _) = open(&SimDisk::new(0)).unwrap();
     install(&mut journal, &FILLING);
     let reader = journal.shelf().lock().unwrap().copy(gid(1)).unwrap();
@@ -547,10 +595,10 @@ fn a_full_disk_fails_everybody_for_good() {
     }
 }
 
-/// `cargo test -p quorate-consensus --lib -- --ignored --nocapture throughput` with the folder in `TMPDIR`.
+/// `cargo test -p quorate-consensus --lib -- --ignored --nocapture measure_throughput` with the folder in `TMPDIR`.
 #[test]
 #[ignore = "a measurement"]
-fn throughput() {
+fn measure_throughput() {
     for (groups, in_flight, size) in [
         (1, 1, 1024),
         (1, 5, 1024),

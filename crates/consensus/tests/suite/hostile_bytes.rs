@@ -13,6 +13,7 @@ use quorate_consensus::{
     CommittedKind, Group, GroupId, Log, LogOptions, Membership, Options, Snapshot,
 };
 use quorate_testkit::hostile::{Forger, Shape, torment};
+use quorate_testkit::tier;
 
 const GROUP: GroupId = GroupId([7; 16]);
 
@@ -175,18 +176,25 @@ fn use_log(folder: &Path, name: &str, bytes: &[u8]) {
 const SEGMENT: &str = "0000000000000001.segment";
 
 #[test]
-fn the_former_version_is_read_and_a_later_one_refused() {
-    for (version, groups) in [(1, Some(2)), (3, None)] {
-        let mut bodies = bodies(&sample());
+fn other_format_versions_are_refused() {
+    let sample = sample();
+    for version in [1, 2, 4] {
+        let mut bodies = bodies(&sample);
         bodies[0][26] = version;
-        // A standing was one byte.
-        for standing in bodies.iter_mut().filter(|body| body[0] == 3) {
-            standing.truncate(19);
+        let mut bytes = segment(1, &bodies);
+        // Another version may also compute checksums differently.
+        for checksum_mask in [0, 0xff] {
+            bytes[0] ^= checksum_mask;
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path().join(SEGMENT);
+            fs::write(&path, &bytes).unwrap();
+            let expected = format!(
+                "{} has log format version {version}, but this program reads only version 3",
+                path.display()
+            );
+            assert_eq!(open(folder.path()).err(), Some(expected));
+            assert_eq!(fs::read(&path).unwrap(), bytes);
         }
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join(SEGMENT), segment(1, &bodies)).unwrap();
-        let found = open(folder.path()).ok().map(|(_, found)| found.len());
-        assert_eq!(found, groups);
     }
 }
 
@@ -245,8 +253,8 @@ fn forged_segments() {
         }
     }
     // Good records, in another order, several times, or not at all.
-    let mut forger = Forger::new(3, Shape::Plain, &bodies);
-    for _ in 0..1_000 {
+    let mut forger = Forger::new(3 ^ tier::seed(), Shape::Plain, &bodies);
+    for _ in 0..tier::scale(100, 1_000) {
         let mut shuffled = bodies.clone();
         for _ in 0..=forger.below(3) {
             let (from, to) = (forger.below(shuffled.len()), forger.below(shuffled.len()));

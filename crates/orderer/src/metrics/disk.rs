@@ -68,10 +68,6 @@ impl Disk for MeasuredDisk {
         self.folder.open(name).map(|file| self.measured(file))
     }
 
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.folder.rename(from, to)
-    }
-
     fn remove(&self, name: &str) -> io::Result<()> {
         self.folder.remove(name)
     }
