@@ -10,6 +10,7 @@ use quorate_consensus::simulation::Dice;
 use quorate_consensus::{
     CommittedKind, Group, GroupError, GroupId, GroupState, Log, Membership, Options, Snapshot,
 };
+use quorate_testkit::tier;
 
 struct Node {
     group: Group,
@@ -688,59 +689,72 @@ fn forged(dice: &mut Dice, to: u64) -> Message {
 
 #[test]
 fn no_message_brings_a_member_down() {
-    for seed in 0..3000 {
-        let mut dice = Dice::new(seed);
-        let size = 1 + dice.below(3);
-        let mut cluster = Cluster::new(&(1..=size).collect::<Vec<_>>());
-        if dice.chance(70) {
-            cluster.elect(1);
-            cluster.propose(1, "a");
-        }
-        if dice.chance(20) {
-            cluster.join(4);
-        }
-        if dice.chance(20) {
-            cluster.wipe(size);
-        }
-        for _ in 0..60 {
-            let to = if dice.chance(10) {
-                4
-            } else {
-                1 + dice.below(size)
-            };
-            let Some(node) = cluster.nodes.get_mut(&to) else {
-                continue;
-            };
-            match dice.below(10) {
-                0 => {
-                    node.group.tick();
-                    node.group.ask_for_term(&Vec::from_iter(1..=size));
-                }
-                1 => drop(node.group.propose(Bytes::from_static(b"b"))),
-                2 => drop(
-                    node.group
-                        .propose_membership(Membership::Add(1 + dice.below(4)), Bytes::new()),
-                ),
-                3 => node.group.campaign(),
-                _ => {
-                    let message = forged(&mut dice, to);
-                    let text = format!("{message:?}");
-                    let status = node.group.status();
-                    let stepped = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                        drop(node.group.step(message))
-                    }));
-                    assert!(stepped.is_ok(), "seed {seed}: {text} at {status:?}");
-                }
+    for seed in tier::seeds(300, 3000) {
+        assert!(
+            std::panic::catch_unwind(|| send_forged_messages(seed)).is_ok(),
+            "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus --run-ignored only group::replay_seed"
+        );
+    }
+}
+
+#[test]
+#[ignore = "replays the schedule given by TEST_SEED"]
+fn replay_seed() {
+    send_forged_messages(tier::replay_seed());
+}
+
+fn send_forged_messages(seed: u64) {
+    let mut dice = Dice::new(seed);
+    let size = 1 + dice.below(3);
+    let mut cluster = Cluster::new(&(1..=size).collect::<Vec<_>>());
+    if dice.chance(70) {
+        cluster.elect(1);
+        cluster.propose(1, "a");
+    }
+    if dice.chance(20) {
+        cluster.join(4);
+    }
+    if dice.chance(20) {
+        cluster.wipe(size);
+    }
+    for _ in 0..60 {
+        let to = if dice.chance(10) {
+            4
+        } else {
+            1 + dice.below(size)
+        };
+        let Some(node) = cluster.nodes.get_mut(&to) else {
+            continue;
+        };
+        match dice.below(10) {
+            0 => {
+                node.group.tick();
+                node.group.ask_for_term(&Vec::from_iter(1..=size));
             }
-            if dice.chance(60) {
-                // What they do to each other then is wrong, but nobody falls over it.
-                let id = to;
-                if let Err(panic) =
-                    std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| cluster.settle()))
-                {
-                    println!("seed {seed}, member {id}");
-                    std::panic::resume_unwind(panic);
-                }
+            1 => drop(node.group.propose(Bytes::from_static(b"b"))),
+            2 => drop(
+                node.group
+                    .propose_membership(Membership::Add(1 + dice.below(4)), Bytes::new()),
+            ),
+            3 => node.group.campaign(),
+            _ => {
+                let message = forged(&mut dice, to);
+                let text = format!("{message:?}");
+                let status = node.group.status();
+                let stepped = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                    drop(node.group.step(message))
+                }));
+                assert!(stepped.is_ok(), "seed {seed}: {text} at {status:?}");
+            }
+        }
+        if dice.chance(60) {
+            // What they do to each other then is wrong, but nobody falls over it.
+            let id = to;
+            if let Err(panic) =
+                std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| cluster.settle()))
+            {
+                println!("seed {seed}, member {id}");
+                std::panic::resume_unwind(panic);
             }
         }
     }

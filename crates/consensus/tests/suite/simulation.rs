@@ -4,7 +4,7 @@
 //! lost, processes that sleep) nothing unsafe may happen; after they cease, everybody must agree soon.
 //!
 //! A failure names its seed; run it alone with
-//! `QUORATE_SEED=n cargo test -p quorate-consensus --test suite one_seed -- --nocapture`.
+//! `TEST_SEED=n ./scripts/test -p quorate-consensus --run-ignored only simulation::replay_seed`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,6 +17,7 @@ use quorate_consensus::{
     Committed, CommittedKind, Group, GroupError, GroupId, GroupState, Log, LogError, LogOptions,
     Membership, Options, Write,
 };
+use quorate_testkit::tier;
 
 /// Rounds with faults; in each, about every member hears one tick.
 const STORM: u64 = 120;
@@ -27,6 +28,20 @@ const GROUPS: usize = 2;
 /// Nodes that may ever exist.
 const MAX_NODES: u64 = 7;
 const ELECTION_TICK: usize = 5;
+
+/// The rare events that every run must cover, however few seeds it has. Message faults occur in every schedule.
+const EVENTS: [&str; 10] = [
+    "machine crash",
+    "process crash",
+    "cluster crash",
+    "failed write",
+    "lost log",
+    "partition",
+    "pause",
+    "snapshot installed",
+    "member added",
+    "member removed",
+];
 
 /// What is known of one group from above.
 #[derive(Default)]
@@ -90,6 +105,8 @@ struct World {
     born: Vec<u64>,
     proposals: u64,
     trace: DefaultHasher,
+    /// Which of [`EVENTS`] have occurred.
+    events: BTreeSet<&'static str>,
 }
 
 fn group_id(group: usize) -> GroupId {
@@ -134,6 +151,7 @@ impl World {
             born: born.clone(),
             proposals: 0,
             trace: DefaultHasher::new(),
+            events: BTreeSet::new(),
         };
         for id in born {
             world.add(id);
@@ -231,8 +249,10 @@ impl World {
         }
         if machine {
             node.disk.crash();
+            self.events.insert("machine crash");
         } else {
             node.disk.restart();
+            self.events.insert("process crash");
         }
     }
 
@@ -256,6 +276,7 @@ impl World {
         let node = self.nodes.get_mut(&id).unwrap();
         node.disk = SimDisk::new(self.dice.roll());
         node.wiped = true;
+        self.events.insert("lost log");
         self.start(id);
     }
 
@@ -293,12 +314,17 @@ impl World {
                     catch_up(&mut replica.store, snapshot.index, truth, self.seed);
                     replica.synced = snapshot.index;
                     replica.group.applied(snapshot.index);
+                    self.events.insert("snapshot installed");
                 }
                 for entry in ready.committed.drain(..) {
                     let index = entry.index;
                     index.hash(&mut self.trace);
                     if let CommittedKind::Membership { change, .. } = entry.kind {
                         replica.group.apply_membership(change);
+                        self.events.insert(match change {
+                            Membership::Add(_) => "member added",
+                            Membership::Remove(_) => "member removed",
+                        });
                     }
                     let known = truth
                         .committed
@@ -342,6 +368,7 @@ impl World {
                 Box::new(move |result| sender.send(result).unwrap()),
             );
             if receiver.recv().unwrap().is_err() {
+                self.events.insert("failed write");
                 // It fails for good: the process ends, loudly. The machine may have stopped altogether.
                 let machine = self.dice.chance(50);
                 self.stop(id, machine);
@@ -553,6 +580,7 @@ impl World {
                 self.stop(id, machine);
             }
             3 if self.dice.chance(20) => {
+                self.events.insert("cluster crash");
                 for id in ids {
                     if self.up(id) {
                         self.stop(id, true);
@@ -577,6 +605,7 @@ impl World {
                     for &b in &ids {
                         if side.contains(&a) && !side.contains(&b) {
                             self.cut.insert((a, b));
+                            self.events.insert("partition");
                             if self.dice.chance(90) {
                                 self.cut.insert((b, a));
                             }
@@ -586,6 +615,7 @@ impl World {
             }
             9..14 => self.cut.clear(),
             14..18 => {
+                self.events.insert("pause");
                 self.nodes.get_mut(&id).unwrap().wakes = STORM.min(self.round + self.dice.below(30))
             }
             18..30 if self.wipes => self.wipe(id),
@@ -723,30 +753,25 @@ fn catch_up(store: &mut Vec<Committed>, index: u64, truth: &Truth, seed: u64) {
     }
 }
 
-fn run_seeds(seeds: impl Iterator<Item = u64>) {
-    for seed in seeds {
-        let result = std::panic::catch_unwind(|| World::new(seed).run());
-        if let Err(panic) = result {
-            println!(
-                "QUORATE_SEED={seed} cargo test -p quorate-consensus --test suite one_seed -- --nocapture"
-            );
-            std::panic::resume_unwind(panic);
-        }
-    }
-}
-
 #[test]
 fn safe_in_the_storm_and_alive_in_the_calm() {
-    std::thread::scope(|scope| {
-        for half in 0..2 {
-            scope.spawn(move || run_seeds((0..2000).filter(move |seed| seed % 2 == half)));
-        }
-    });
+    let mut events = BTreeSet::new();
+    for seed in tier::seeds(300, 2000) {
+        let result = std::panic::catch_unwind(|| {
+            let mut world = World::new(seed);
+            world.run();
+            world.events
+        });
+        events.extend(result.unwrap_or_else(|_| {
+            panic!("to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus --run-ignored only simulation::replay_seed")
+        }));
+    }
+    assert_eq!(events, BTreeSet::from(EVENTS));
 }
 
 #[test]
 fn a_seed_is_repeatable() {
-    for seed in 0..20 {
+    for seed in tier::seeds(4, 20) {
         assert_eq!(
             World::new(seed).run(),
             World::new(seed).run(),
@@ -756,8 +781,7 @@ fn a_seed_is_repeatable() {
 }
 
 #[test]
-fn one_seed() {
-    if let Ok(seed) = std::env::var("QUORATE_SEED") {
-        World::new(seed.parse().unwrap()).run();
-    }
+#[ignore = "replays the schedule given by TEST_SEED"]
+fn replay_seed() {
+    World::new(tier::replay_seed()).run();
 }
