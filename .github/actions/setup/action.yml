@@ -9,10 +9,9 @@ runs:
       shell: bash
     - run: rustup component add clippy rustfmt
       shell: bash
-    # scripts/prepare compiles cargo-fuzz instead: its prebuilt binary builds for musl by default.
     - uses: taiki-e/install-action@v2
       with:
-        tool: cargo-nextest@0.9,cargo-deny@0.19
+        tool: cargo-nextest@0.9,cargo-deny@0.19,cargo-fuzz
     - uses: Swatinem/rust-cache@v2
       with:
         save-if: ${{ github.ref == 'refs/heads/main' }}
