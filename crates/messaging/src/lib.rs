@@ -27,6 +27,8 @@ mod carriage;
 mod dial;
 mod exchange;
 pub mod firewall;
+#[cfg(fuzzing)]
+pub mod fuzzing;
 mod guard;
 mod inbound;
 mod message;

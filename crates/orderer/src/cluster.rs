@@ -16,6 +16,8 @@
 
 mod connection;
 mod expiry;
+#[cfg(fuzzing)]
+pub mod fuzzing;
 mod service;
 mod stream;
 #[cfg(test)]

@@ -1,0 +1,41 @@
+//! A client's envelope, through the orderer's checks and the `inspect` command.
+
+#![no_main]
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use libfuzzer_sys::fuzz_target;
+use prost::Message as _;
+use quorate_fabric::config::ChannelConfig;
+use quorate_fabric::envelope::{ChannelId, RawEnvelope};
+use quorate_fabric::inspect;
+use quorate_fabric::proto::common::Envelope;
+use quorate_fuzz::{NOW, channel_config};
+use quorate_orderer::checks::{self, Class, Rules};
+
+static CONFIG: LazyLock<ChannelConfig> = LazyLock::new(|| channel_config("fixture"));
+
+fuzz_target!(|input: &[u8]| {
+    let Ok(envelope) = RawEnvelope::decode(Bytes::copy_from_slice(input)) else {
+        return;
+    };
+    // Peers must read the same envelope from a block as the orderer has checked.
+    let stored = RawEnvelope::decode(envelope.encoded().clone()).unwrap();
+    assert_eq!(stored.encoded(), envelope.encoded());
+    assert_eq!(stored.to_proto(), envelope.to_proto());
+    if let Ok(reference) = Envelope::decode(input) {
+        assert_eq!(reference, envelope.to_proto());
+    }
+    let _ = inspect::envelope(input);
+
+    let Ok(header) = checks::channel_header(&envelope) else {
+        return;
+    };
+    let _ = ChannelId::new(&header.channel_id);
+    match checks::classify(&header) {
+        Ok(Class::Normal) => drop(checks::normal(&CONFIG, &envelope, &Rules::default(), NOW)),
+        Ok(Class::ConfigUpdate) => drop(CONFIG.propose_update(&envelope)),
+        Err(_) => drop(checks::config_within(&envelope)),
+    }
+});

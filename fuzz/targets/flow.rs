@@ -1,0 +1,236 @@
+//! Flow messages and journals, through the flow state machine.
+//!
+//! For `m`, each part is a peer's envelope or, as JSON, the host's reply to the latest request.
+//! For `j`, the parts are the header and the journal entries of a stored flow.
+
+#![no_main]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use libfuzzer_sys::fuzz_target;
+use quorate_flow::{
+    Action, App, Checkpoint, Context, Envelope, Event, Flow, FlowError, FlowId, FlowRegistry,
+    FlowStart, FlowStatus, InboxId, Machine, Origin, Owner, Responder, Session, StatesToRecord,
+    Surroundings, describe_entry, standard,
+};
+use quorate_fuzz::parts;
+use quorate_identity::{KeyPair, Party, X500Name};
+use quorate_ledger::{Contract, MAX_MESSAGE_BYTES, Timestamp};
+use serde::{Deserialize, Serialize};
+
+const FLOW: [u8; 16] = [1; 16];
+const SEED: [u8; 32] = [1; 32];
+const START_SECONDS: i64 = 1_750_000_000;
+
+fuzz_target!(|input: &[u8]| match input {
+    [b'm', rest @ ..] => messages(&parts(rest)),
+    [b'j', rest @ ..] => journal(&parts(rest)),
+    _ => {}
+});
+
+fn messages(parts: &[&[u8]]) {
+    let mut node = Node::new();
+    node.handle(Event::Start {
+        flow: FlowId::from_bytes(FLOW),
+        start: start(),
+        trace: None,
+        seed: SEED,
+    });
+    for (sequence, part) in (1..).zip(parts) {
+        if let Ok(envelope) = Envelope::decode(part) {
+            assert_eq!(envelope.encode(), *part);
+            let peer = envelope.sender.clone();
+            let inbox = InboxId { peer, sequence };
+            let envelope = Box::new(envelope);
+            node.inbox.insert(inbox.clone(), envelope.clone());
+            node.handle(Event::Deliver {
+                inbox,
+                envelope,
+                seed: [(sequence + 1) as u8; 32],
+            });
+        } else if let Ok(reply) = serde_json::from_slice(part)
+            && let Some((flow, sequence)) = node.request.take()
+        {
+            node.handle(Event::HostResult {
+                flow,
+                sequence,
+                result: Ok(reply),
+            });
+        }
+    }
+    node.finish();
+}
+
+fn journal(parts: &[&[u8]]) {
+    let entries = &parts[1..];
+    entries.iter().for_each(|entry| drop(describe_entry(entry)));
+    let checkpoint = Checkpoint {
+        flow: FlowId::from_bytes(FLOW),
+        start: start(),
+        status: FlowStatus::Suspended,
+        header: parts[0].to_vec(),
+        progress: None,
+        entries: (0..).zip(entries.iter().map(|e| e.to_vec())).collect(),
+        damage: None,
+    };
+    let mut node = Node::new();
+    node.handle(Event::Restore {
+        checkpoint: Box::new(checkpoint),
+        seed: SEED,
+    });
+    node.finish();
+}
+
+/// A flow state machine with a host whose commits always succeed.
+struct Node {
+    machine: Machine,
+    now: Timestamp,
+    inbox: BTreeMap<InboxId, Box<Envelope>>,
+    request: Option<(FlowId, u32)>,
+}
+
+impl Node {
+    fn new() -> Self {
+        let owner = Owner {
+            instance: "fuzz".to_owned(),
+            generation: 1,
+        };
+        let (registry, network) = (REGISTRY.clone(), NETWORK.clone());
+        let (limits, retries) = Default::default();
+        Self {
+            machine: Machine::new(registry, network, owner, limits, retries),
+            now: Timestamp::from_seconds(START_SECONDS),
+            inbox: BTreeMap::new(),
+            request: None,
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        let mut events = VecDeque::from([event]);
+        while let Some(event) = events.pop_front() {
+            for action in self.machine.handle(self.now, event) {
+                match action {
+                    Action::Commit(step) => events.push_back(Event::Committed { flow: step.flow }),
+                    Action::Execute { flow, sequence, .. } => self.request = Some((flow, sequence)),
+                    Action::Fetch { flow, inbox } => events.push_back(Event::Fetched {
+                        flow,
+                        result: Ok(self.inbox[&inbox].clone()),
+                        inbox,
+                    }),
+                    Action::Load { flow } => events.push_back(Event::NotRestored {
+                        flow,
+                        reason: "not stored".to_owned(),
+                    }),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// Fires the timers, then checks that an operator can kill every remaining flow.
+    fn finish(mut self) {
+        self.now = Timestamp::from_seconds(START_SECONDS + 3600);
+        self.handle(Event::Tick);
+        let flows: Vec<_> = self.machine.views().map(|view| view.flow).collect();
+        for flow in flows {
+            self.handle(Event::Kill { flow });
+        }
+        assert!(self.machine.is_empty());
+    }
+}
+
+static REGISTRY: LazyLock<Arc<FlowRegistry>> = LazyLock::new(|| {
+    let mut registry = FlowRegistry::new();
+    registry.install(&standard::Standard).unwrap();
+    registry.install(&Script {}).unwrap();
+    Arc::new(registry)
+});
+
+static NETWORK: LazyLock<Arc<Surroundings>> = LazyLock::new(|| {
+    let party = |organisation: &str| {
+        let mut seed = [7; 32];
+        seed[..organisation.len()].copy_from_slice(organisation.as_bytes());
+        Party {
+            name: name(organisation),
+            owning_key: KeyPair::ed25519_from_seed(&seed).public().clone(),
+        }
+    };
+    Arc::new(Surroundings {
+        me: party("Me"),
+        services: Vec::new(),
+        parties: ["You", "Other"].map(|n| (name(n), party(n))).into(),
+        providers: BTreeMap::new(),
+        flow_timeout: Default::default(),
+        notaries: Vec::new(),
+        parameters: None,
+        max_message_size: MAX_MESSAGE_BYTES,
+        contracts: BTreeMap::new(),
+    })
+});
+
+fn name(organisation: &str) -> X500Name {
+    X500Name::new(organisation, "Osaka", "JP").unwrap()
+}
+
+fn start() -> FlowStart {
+    FlowStart {
+        class: Script::NAME.to_owned(),
+        arguments: "{}".to_owned(),
+        client_id: None,
+        origin: Origin::Service,
+        started_at: Timestamp::from_seconds(START_SECONDS),
+    }
+}
+
+/// The flow whose journal is in `crates/flow/tests/golden/checkpoint-v1.json`.
+#[derive(Serialize, Deserialize)]
+struct Script {}
+
+impl Flow for Script {
+    const NAME: &'static str = "bench.Script";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let first = ctx.session(&name("You")).await?;
+        let second = ctx.session(&name("Other")).await?;
+        ctx.entropy().await?;
+        first.send(&"hello".to_owned()).await?;
+        first.receive::<String>().await?;
+        first.close().await?;
+        let limit = Duration::from_secs(90);
+        let _ = second.receive_within::<String>(limit).await;
+        second.send(&"bye".to_owned()).await
+    }
+}
+
+/// Receives a transaction and its backchain, so that payloads reach the exchange protocol.
+struct ReceiveFinality;
+
+impl Responder for ReceiveFinality {
+    const INITIATED_BY: &'static str = Script::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        standard::receive_finality(&ctx, &session, None, StatesToRecord::OnlyRelevant).await?;
+        Ok(())
+    }
+}
+
+impl App for Script {
+    fn name(&self) -> &str {
+        "fuzz"
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+
+    fn contracts(&self) -> Vec<Arc<dyn Contract>> {
+        Vec::new()
+    }
+
+    fn register_flows(&self, registry: &mut FlowRegistry) {
+        registry.flow::<Self>().responder::<ReceiveFinality>();
+    }
+}

@@ -1,0 +1,98 @@
+//! The ledger's formats: transactions, tear-offs, notarisation messages and network files. Each
+//! value must have exactly one encoding, because its hash identifies it.
+
+#![no_main]
+
+use std::sync::LazyLock;
+
+use libfuzzer_sys::fuzz_target;
+use quorate_fuzz::NOW;
+use quorate_identity::{Certificate, CertificateAuthority};
+use quorate_ledger::network::{
+    NetworkParameters, NodeInfo, SignedNetworkParameters, SignedNodeInfo, SignedParametersUpdate,
+};
+use quorate_ledger::{
+    Component, Contracts, FilteredTransaction, LedgerTransaction, NotarisationAnswer,
+    NotarisationMessage, NotarisationPayload, NotarisationRequest, SignedTransaction,
+    TransactionState, WireTransaction,
+};
+
+static ROOT: LazyLock<Certificate> =
+    LazyLock::new(|| CertificateAuthority::development().root().clone());
+
+fuzz_target!(|input: &[u8]| {
+    if let [selector, bytes @ ..] = input {
+        check(*selector, bytes);
+    }
+});
+
+fn check(selector: u8, bytes: &[u8]) -> Option<()> {
+    macro_rules! decode {
+        ($type:ty) => {{
+            let value = <$type>::decode(bytes).ok()?;
+            assert_eq!(value.encode(), bytes);
+            value
+        }};
+    }
+    match selector {
+        b'w' => transaction(decode!(WireTransaction)),
+        b's' => {
+            let signed = decode!(SignedTransaction);
+            if signed.verify_required_signatures().is_ok() {
+                assert!(signed.missing_signers().is_empty());
+            }
+        }
+        b'f' => {
+            let tear_off = decode!(FilteredTransaction);
+            let _ = tear_off.verify();
+            for (group, ..) in tear_off.components() {
+                let _ = tear_off.check_all_visible(group);
+            }
+            let _ = tear_off.check_commands_visible(ROOT.public_key());
+            let _ = (tear_off.outputs(), tear_off.commands());
+        }
+        b'm' => {
+            let message = decode!(NotarisationMessage);
+            let payload = &message.payload;
+            payload.check_complete().ok()?;
+            let _ = (payload.notary(), payload.time_window());
+            let _ = payload.request().verify(&message.request_signature);
+        }
+        b'a' => {
+            if let NotarisationAnswer::Refused(error) = decode!(NotarisationAnswer) {
+                drop(error.to_string());
+            }
+        }
+        b'r' => drop(decode!(NotarisationRequest)),
+        b'o' => drop(decode!(TransactionState)),
+        b'i' => drop(decode!(NodeInfo)),
+        b'I' => drop(decode!(SignedNodeInfo).verify(&ROOT, NOW)),
+        b'p' => _ = decode!(NetworkParameters).event_horizon(),
+        b'P' => drop(decode!(SignedNetworkParameters).verify(&ROOT, NOW)),
+        b'U' => drop(decode!(SignedParametersUpdate).verify(&ROOT, NOW)),
+        _ => {}
+    }
+    Some(())
+}
+
+fn transaction(wire: WireTransaction) {
+    serde_json::to_vec(&wire.view()).unwrap();
+    wire.required_signers();
+
+    // A tear-off proves the same id, and shows a notary the same states.
+    let is_output = |component: &Component| matches!(component, Component::Output(_));
+    if let Ok(tear_off) = FilteredTransaction::build(&wire, is_output) {
+        let tear_off = FilteredTransaction::decode(&tear_off.encode()).unwrap();
+        tear_off.verify().unwrap();
+        assert_eq!(tear_off.id(), wire.id());
+    }
+    if let Ok(payload) = NotarisationPayload::filtered(&wire) {
+        payload.check_complete().unwrap();
+        assert_eq!(payload.request(), NotarisationRequest::of(&wire));
+    }
+
+    let state = wire.outputs().first().cloned();
+    if let Ok(resolved) = LedgerTransaction::resolve(wire, |_| state.clone(), |_| None) {
+        let _ = resolved.verify(&Contracts::new());
+    }
+}
