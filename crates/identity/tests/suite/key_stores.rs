@@ -1,7 +1,7 @@
 //! The files of a certificates folder.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_identity::node_keys::{NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE};
 use quorate_identity::{
@@ -212,17 +212,23 @@ fn an_authority_can_be_kept() {
     assert_eq!(keys.validate(NOW), Ok(()));
 }
 
-/// A node must be up in under half a second, so its keys must not take long. The bound is loose for busy machines; it
-/// catches a derivation whose cost, or whose optimisation in test builds, got out of hand.
+/// The CPU time that this thread has used.
+fn cpu_time() -> Duration {
+    let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+    Duration::from_nanos(statistics.split(' ').next().unwrap().parse().unwrap())
+}
+
+/// A node must be up in under half a second, so its keys must not take long. The test measures CPU time, which other
+/// processes do not affect. It catches a derivation whose cost, or whose optimisation in test builds, got out of hand.
 #[test]
 fn loading_is_quick() {
     let folder = tempfile::tempdir().expect("a folder");
     node_keys().save(folder.path(), "p", "p").expect("saved");
     let best = (0..5)
         .map(|_| {
-            let start = Instant::now();
+            let start = cpu_time();
             NodeKeys::load(folder.path(), "p", "p").expect("loaded");
-            start.elapsed()
+            cpu_time() - start
         })
         .min()
         .expect("five runs");
