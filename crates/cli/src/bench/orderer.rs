@@ -73,8 +73,8 @@ pub(super) struct Arguments {
     /// Connections, taken from the orderers in turn
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=64))]
     connections: u8,
-    /// Identities that sign the messages in turn. An orderer verifies faster for up to 16 that sign all the time
-    #[arg(long, default_value_t = 1, conflicts_with_all = ["channels", "kill_leader"], value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    /// Identities that sign the messages in turn (--channels and --kill-leader always use one)
+    #[arg(long, default_value_t = 1000, conflicts_with_all = ["channels", "kill_leader"], value_parser = clap::value_parser!(u16).range(1..=10_000))]
     signers: u16,
     /// Messages per second, over all connections; as many as go unless given
     #[arg(long)]
@@ -167,12 +167,17 @@ async fn prepare(
     spares: usize,
     committed: bool,
 ) -> Result<(LocalOrderers, Settings)> {
+    let signers = if arguments.channels.is_some() || arguments.kill_leader {
+        1
+    } else {
+        arguments.signers
+    };
     let plan = OrderersPlan {
         directory: arguments.dir.clone(),
         keep: false,
         count: arguments.orderers.into(),
         spares,
-        users: arguments.signers.into(),
+        users: signers.into(),
         max_message_count: arguments.block,
         batch_timeout: Duration::from_millis(arguments.batch_timeout),
         committed,
@@ -186,7 +191,7 @@ async fn prepare(
         orderers: arguments.orderers,
         block: arguments.block,
         bytes: arguments.bytes,
-        signers: arguments.signers,
+        signers,
         committed_acks: committed,
     };
     if !arguments.json {
