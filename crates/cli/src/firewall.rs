@@ -16,7 +16,7 @@ use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::tasks::chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec, RollingFile};
-use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http};
+use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http, in_use};
 use sd_notify::NotifyState;
 use zeroize::Zeroizing;
 
@@ -156,7 +156,9 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
     let tasks = Tasks::new("");
     let (metrics, readiness) = (Metrics::new(), Readiness::new());
     if let Some(address) = &configuration.operations_address {
-        let server = http::Server::bind("operations endpoint", &address.to_string()).await?;
+        let address = address.to_string();
+        let server =
+            in_use::retry_bind(|| http::Server::bind("operations endpoint", &address)).await?;
         show!("Operations address                : {}", server.address());
         let operations = Operations {
             health: Health::new(),
@@ -179,7 +181,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
         metrics,
         audit_log: Some(audit_log),
     };
-    let firewall = match Firewall::prepare(&configuration, surroundings) {
+    let firewall = match Firewall::prepare(&configuration, surroundings).await {
         Ok(firewall) => firewall,
         Err(error) => return Ok(failed(&error.into())),
     };

@@ -22,7 +22,7 @@ use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::tasks::chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec};
-use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http};
+use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http, in_use};
 
 use zeroize::Zeroizing;
 
@@ -329,7 +329,11 @@ fn failed(error: &anyhow::Error, reason: Reason) -> ExitCode {
 async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result<ExitCode> {
     let started = Instant::now();
     // The log is the other one's.
-    control::check_alone(&configuration.base_directory)?;
+    in_use::retry(
+        |error| matches!(error, NodeError::AlreadyRunning { .. }),
+        || async { control::check_alone(&configuration.base_directory) },
+    )
+    .await?;
     let host = host::host_name().unwrap_or_else(|_| "localhost".to_owned());
     let log_file = configuration
         .base_directory
@@ -390,7 +394,9 @@ async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result
     let health = Health::new();
     let readiness = Readiness::new();
     if let Some(address) = &configuration.operations_address {
-        let server = http::Server::bind("operations endpoint", &address.to_string()).await?;
+        let address = address.to_string();
+        let server =
+            in_use::retry_bind(|| http::Server::bind("operations endpoint", &address)).await?;
         show!("Operations address                : {}", server.address());
         let operations = Operations {
             health: health.clone(),

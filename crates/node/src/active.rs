@@ -15,7 +15,7 @@ use quorate_flow::{Limits, Machine, Owner, RetryPolicy};
 use quorate_identity::{PublicKey, UnixTime, X500Name};
 use quorate_messaging::{Handle as Messaging, Security};
 use quorate_runtime::tasks::StopReport;
-use quorate_runtime::{Clock, Shutdown, Tasks, Traces};
+use quorate_runtime::{Clock, Shutdown, Tasks, Traces, in_use};
 use quorate_storage::{
     CommitError, Fence, Filling, Relevance, Store, UnitOfWork, WriterEnd, Writes,
 };
@@ -289,13 +289,16 @@ impl Active {
             if configuration.external_bridge.is_some() {
                 security = security.behind_firewall(prepared.bridge_link.clone());
             }
-            quorate_messaging::Messaging::bind(
-                options,
-                security,
-                Arc::new(post.clone()),
-                Arc::new(post.clone()),
-                entropy.clone(),
-            )?
+            in_use::retry_bind(|| async {
+                quorate_messaging::Messaging::bind(
+                    options.clone(),
+                    security.clone(),
+                    Arc::new(post.clone()),
+                    Arc::new(post.clone()),
+                    entropy.clone(),
+                )
+            })
+            .await?
         };
         let p2p = messaging.address();
         let messaging = messaging.start(core);
@@ -455,11 +458,13 @@ pub(crate) async fn open_doors(
     // The same passwords pass through both.
     let tls = prepared.rpc_tls()?;
     let listen = |address: String| ListenOptions::new(address, tls.clone());
-    let rpc = RpcServer::bind(&listen(configuration.rpc.address.to_string())).await?;
+    let options = listen(configuration.rpc.address.to_string());
+    let rpc = in_use::retry_bind(|| RpcServer::bind(&options)).await?;
     let address = rpc.address();
     let mut web = None;
     if let Some(address) = &configuration.web_address {
-        let server = WebServer::bind(&listen(address.to_string())).await?;
+        let options = listen(address.to_string());
+        let server = in_use::retry_bind(|| WebServer::bind(&options)).await?;
         web = Some(server.address());
         server.serve(tasks, Arc::clone(&desk));
     }

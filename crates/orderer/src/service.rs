@@ -27,7 +27,7 @@ use quorate_identity::x509::{self, Certificate, ChainOptions, ExtendedUsage, Poo
 use quorate_runtime::operations::{Health, Readiness, ReadyReport, Version};
 use quorate_runtime::tasks::{blocking, chain};
 use quorate_runtime::telemetry::LogControl;
-use quorate_runtime::{Clock, Entropy, Tasks};
+use quorate_runtime::{Clock, Entropy, Tasks, in_use};
 use serde_json::json;
 use tonic::service::Routes;
 use tracing::{info, warn};
@@ -254,20 +254,23 @@ impl Orderer {
             keepalive_timeout: set(keepalive.server_timeout).unwrap_or(usual.keepalive_timeout),
             ..ListenerOptions::default()
         };
-        let general_listener =
-            Listener::bind(&options.general_address(), listener(doors.general.clone())).await?;
+        let address = options.general_address();
+        let bind = || Listener::bind(&address, listener(doors.general.clone()));
+        let general_listener = in_use::retry_bind(bind).await?;
         let cluster_listener = match &doors.cluster {
             None => None,
             Some((address, tls)) => {
-                Some(Listener::bind(address, listener(Some(tls.clone()))).await?)
+                let bind = || Listener::bind(address, listener(Some(tls.clone())));
+                Some(in_use::retry_bind(bind).await?)
             }
         };
-        let operations_endpoint =
-            Endpoint::bind("operations endpoint", &options.operations.listen_address).await?;
+        let bind = || Endpoint::bind("operations endpoint", &options.operations.listen_address);
+        let operations_endpoint = in_use::retry_bind(bind).await?;
         let admin_endpoint =
             if options.channel_participation.enabled || !options.admin.listen_address.is_empty() {
                 // Disabled, the API still says so.
-                Some(Endpoint::bind("admin endpoint", &options.admin.listen_address).await?)
+                let bind = || Endpoint::bind("admin endpoint", &options.admin.listen_address);
+                Some(in_use::retry_bind(bind).await?)
             } else {
                 None
             };
@@ -301,14 +304,15 @@ impl Orderer {
         operations_endpoint.serve(&tasks, doors.operations.clone(), operations.router());
 
         // What is durable.
-        let (ledgers, incarnations, log, recovered) = {
+        let (ledgers, incarnations, log, recovered) = in_use::retry(is_locked, || async {
             let (options, metrics, clock) = (options.clone(), metrics.clone(), clock.clone());
             let salt = entropy.bytes();
             blocking("opening ledgers and log", move || {
                 open_disk(&options, &metrics, clock, salt)
             })
-            .await??
-        };
+            .await?
+        })
+        .await?;
         upkeep::measure_log(&log, &metrics.upkeep, &clock, &tasks);
         health.register("consensus log", {
             let log = log.clone();
@@ -742,6 +746,15 @@ fn open_disk(
         .map(|group| (group.group(), group))
         .collect();
     Ok((ledgers, incarnations, log, recovered))
+}
+
+/// Whether [`open_disk`] failed because another process holds the lock on the ledgers or on the WAL.
+fn is_locked(error: &OrdererError) -> bool {
+    match error {
+        OrdererError::Ledgers(StoreError::InUse { .. }) => true,
+        OrdererError::Folder { source, .. } => source.kind() == io::ErrorKind::WouldBlock,
+        _ => false,
+    }
 }
 
 /// Nobody believes blocks that an expired orderer signs.

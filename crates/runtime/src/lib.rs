@@ -10,6 +10,7 @@
 //! * [`http`] and [`operations`]: a small bounded HTTP server, and the operations endpoint on it.
 //! * [`traces`]: spans of OpenTelemetry, exported.
 //! * [`host`]: what the machine is called.
+//! * [`in_use`]: waiting at startup for the ports and locks of a process that was just killed.
 //!
 //! This crate reads neither the environment nor the command line: whoever composes the process hands both down.
 //! Start reading at [`Tasks`].
@@ -20,6 +21,7 @@ pub mod entropy;
 pub mod hocon;
 pub mod host;
 pub mod http;
+pub mod in_use;
 pub mod metrics;
 pub mod operations;
 pub mod tasks;

@@ -25,7 +25,7 @@ use std::time::Duration;
 use quorate_identity::{Clock as CertificateClock, TlsParty, UnixTime, X500Name};
 use quorate_runtime::operations::ReadyReport;
 use quorate_runtime::telemetry::RollingFile;
-use quorate_runtime::{Clock, Entropy, Metrics, Shutdown, Tasks};
+use quorate_runtime::{Clock, Entropy, Metrics, Shutdown, Tasks, in_use};
 use tokio::io::duplex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -147,11 +147,11 @@ pub struct FirewallHandle {
 }
 
 impl Firewall {
-    /// Reads the keys of the links and binds the port for bridges, of a float. Must be called within the runtime.
+    /// Reads the keys of the links and binds the port for bridges, of a float. Waits briefly if that port is in use.
     ///
     /// # Errors
     /// See [`FirewallError`].
-    pub fn prepare(
+    pub async fn prepare(
         configuration: &Configuration,
         surroundings: Surroundings,
     ) -> Result<Self, FirewallError> {
@@ -245,8 +245,9 @@ impl Firewall {
                     address: outer.float_address.clone(),
                     source,
                 };
+                let address = socket_address(KEY, &outer.float_address)?;
                 let listener =
-                    listen(socket_address(KEY, &outer.float_address)?).map_err(refused)?;
+                    in_use::retry_bind(|| async { listen(address).map_err(refused) }).await?;
                 Some(Door {
                     address: listener.local_addr().map_err(refused)?,
                     listener,
