@@ -1,76 +1,78 @@
 //! A hot node is stopped (SIGSTOP) at moments drawn from a seed, in the middle of an open database transaction and between
 //! two of them; another instance takes over; the first one is continued. It has not delayed the takeover, nothing of it
 //! commits, and it ends or stands by, as its configuration says.
+//!
+//! In the full tier the standby waits for the lease to expire. In the default tier it is promoted by force, so that the
+//! former holder resumes without any timeout having expired and the database must reject its writes.
 
+use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
-use quorate_testkit::machine;
+use quorate_testkit::{machine, tier};
 
 use crate::support::books::{self, Books};
-use crate::support::network::{Engine, Network, NodePlan, TAKEOVER, WAIT};
+use crate::support::network::{Engine, Network, NodePlan, TAKEOVER, WAIT, run};
 use crate::support::payments::{Load, Payer, issue};
-use crate::support::{Chance, PATIENCE, millis, until, wanted};
+use crate::support::{Chance, PATIENCE, millis, until};
 
-const UNDER_WAY: usize = 8;
-const COINS: usize = 30;
+/// Each of the two machines is stopped in each of the two ways.
+const ROUNDS: usize = 4;
 const EACH: i64 = 1_000_000;
-/// How much work there is before the node is stopped.
+/// How much work there is before the node is stopped, in the full tier.
 const WORK: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(500));
 /// How often a moment in the middle of a transaction is sought.
 const ATTEMPTS: usize = 500;
-/// Payments after a takeover before the former generation's rows are counted again.
-const LATER: u64 = 5;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hot_node_that_was_stopped_writes_no_more_on_sqlite() -> Result<()> {
-    stops(Engine::Sqlite, wanted("QUORATE_FAULT_ROUNDS", 4)?).await
+    stops(Engine::Sqlite).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hot_node_that_was_stopped_writes_no_more_on_postgres() -> Result<()> {
-    stops(Engine::Postgres, wanted("QUORATE_FAULT_ROUNDS", 4)?).await
+    stops(Engine::Postgres).await
 }
 
-async fn stops(engine: Engine, rounds: u64) -> Result<()> {
+async fn stops(engine: Engine) -> Result<()> {
     let _machine = machine::shared();
-    let mut chance = Chance::new("fencing")?;
-    let machines = ["whenLost = EXIT", "whenLost = STANDBY"];
+    let mut chance = Chance::seeded();
+    let (under_way, coins) = tier::scale((3, 6), (8, 30));
+    let node = NodePlan::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"]);
     let plan = [
         NodePlan::single("Notary"),
         NodePlan::single("PartyA"),
-        NodePlan::hot_cold("PartyB", &machines),
+        tier::scale(node.clone(), node.with_short_lease()),
     ];
     let mut network = Network::make(engine, &plan).await?;
     network.start().await?;
     let payer = Payer {
-        client: network.client("PartyB")?,
+        client: network.client_with_short_timeouts("PartyB")?,
         recipient: network.machine("PartyA").name.clone(),
         prefix: "payment",
     };
-    issue(&payer.client, COINS, EACH).await?;
-    let load = Load::closed(payer.clone(), UNDER_WAY, u64::MAX);
+    issue(&payer.client, coins, EACH).await?;
+    let load = Load::closed(payer.clone(), under_way, u64::MAX);
 
     let mut takeovers = Vec::new();
-    for round in 0..rounds {
-        // Each of the two machines in each of the two ways.
-        let amid = round % 4 < 2;
+    for round in 0..ROUNDS {
+        let amid = round < 2;
         takeovers.push(one_stop(&mut network, &load, &mut chance, amid).await?);
     }
     takeovers.sort_unstable();
     let settled = load.stop().await?;
     println!(
-        "{rounds} takeovers from stopped nodes on {engine:?}: {} to {}; {} payments meanwhile",
+        "{ROUNDS} takeovers from stopped nodes on {engine:?}: {} to {}; {} payments meanwhile",
         millis(takeovers[0]),
         millis(takeovers[takeovers.len() - 1]),
         settled.len()
     );
     payer.ask_again(&settled).await?;
     books::at_rest(&network).await?;
-    let issued = [("PartyB", COINS as i64 * EACH)];
+    let issued = [("PartyB", coins as i64 * EACH)];
     books::reconcile(&network, &issued, &[("PartyB", "PartyA", &settled)]).await?;
     network.finish().await
 }
@@ -88,13 +90,18 @@ async fn one_stop(
         Some("active") => (labels[0], labels[1]),
         _ => (labels[1], labels[0]),
     };
-    progress(load, 1).await?;
-    sleep(chance.between(WORK.0, WORK.1)).await;
+    load.progress(1).await?;
+    if tier::is_full() {
+        sleep(chance.between(WORK.0, WORK.1)).await;
+    }
 
     let mut books = Books::open(&network.machine(hot).database).await?;
     let generation = books.generation().await?;
     stop(network, hot, &mut books, chance, amid).await?;
     let stopped = Instant::now();
+    if !tier::is_full() {
+        run(&mut network.machine(cold).command(&["promote", "--force"]))?;
+    }
     network.machine(cold).serving().await?;
     let took = stopped.elapsed();
     ensure!(
@@ -104,18 +111,26 @@ async fn one_stop(
     );
     let before = written_under(&mut books, generation).await?;
 
-    // SQLite's taker has ended it if it sat on the file.
-    let survived = network.machine(hot).is_running()?;
     let machine = network.machine(hot);
     machine.signal(Signal::CONT)?;
     let continued = Instant::now();
-    if !survived || machine.configuration.contains("whenLost = EXIT") {
+    let exits = machine.configuration.contains("whenLost = EXIT");
+    until("the former holder steps down", PATIENCE, async || {
+        let role = machine.role().await.unwrap_or_default();
+        let done = !machine.is_running()? || (!exits && role == "standby");
+        Ok(if done { Ok(()) } else { Err(role) })
+    })
+    .await?;
+    if !machine.is_running()? {
         let status = machine.ended().await?;
         ensure!(
             !status.success(),
             "{hot} has lost its lease and ended with {status}"
         );
+        // On SQLite the new holder kills the former one if it has the file locked.
+        let survived = status.signal() != Some(Signal::KILL.as_raw());
         if survived {
+            ensure!(exits, "{hot} ended with {status} instead of standing by");
             let last = machine.log().lines().last().unwrap_or_default().to_owned();
             let why = [
                 "taken over",
@@ -137,16 +152,15 @@ async fn one_stop(
         );
         machine.spawn()?;
     } else {
-        let stepped_down = machine.in_role("standby").await?;
         println!(
             "{hot} stopped {}: {cold} serves after {}; {hot} stood by {} after it was continued",
             moment(amid),
             millis(took),
-            millis(stepped_down),
+            millis(continued.elapsed()),
         );
     }
     machine.in_role("standby").await?;
-    progress(load, LATER).await?;
+    load.progress(tier::scale(2, 5)).await?;
     // Others may have written over some of these rows.
     let after = written_under(&mut books, generation).await?;
     ensure!(
@@ -194,23 +208,4 @@ async fn stop(
         sleep(chance.between(Duration::from_millis(1), Duration::from_millis(20))).await;
     }
     bail!("{hot} was never stopped {}", moment(amid))
-}
-
-/// Waits for so many more payments.
-async fn progress(load: &Load, more: u64) -> Result<()> {
-    let from = load.count();
-    until("payments", PATIENCE, async || {
-        if load.is_over() {
-            bail!("the load has ended early");
-        }
-        let made = load.count() - from;
-        Ok(if made >= more {
-            Ok(())
-        } else {
-            Err(format!("{made} of {more} payments were settled"))
-        })
-    })
-    .await
-    .context("payments must go on after a takeover")?;
-    Ok(())
 }

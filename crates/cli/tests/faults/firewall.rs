@@ -7,18 +7,15 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use quorate_testkit::machine;
 use quorate_testkit::ports::free_port;
+use quorate_testkit::{machine, tier};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::network::{Engine, Network, NodePlan, get, run};
+use crate::support::network::{Engine, Network, NodePlan, get, quorate, run};
 use crate::support::payments::{Load, Payer, issue};
-use crate::support::{Chance, PATIENCE, books, millis, until, wanted};
+use crate::support::{Chance, PATIENCE, books, millis, until};
 
-/// Payments under way at a time in each direction, and coins to make them with.
-const UNDER_WAY: usize = 6;
-const COINS: usize = 30;
 /// What each coin is worth, in minor units.
 const EACH: i64 = 1_000_000;
 /// Pause between two kills.
@@ -26,7 +23,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(150), Duration::from
 /// How long the killed one stays dead.
 const DEATHS: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(300));
 
-const PASSWORD: &str = "linkpassword";
+pub(crate) const PASSWORD: &str = "linkpassword";
 
 /// A float, a bridge, or both.
 struct Firewall {
@@ -55,7 +52,7 @@ impl Firewall {
              artemisReconnectionIntervalMin = 200, artemisReconnectionIntervalMax = 500\n"
         );
         fs::write(directory.join("firewall.conf"), text)?;
-        let mut command = network.quorate();
+        let mut command = quorate();
         command
             .args(["firewall", "--base-directory"])
             .arg(&directory);
@@ -129,8 +126,8 @@ impl Firewall {
 }
 
 /// Has the program make the keys of a link, as an operator does.
-fn make_keys(command: &Command, kind: &str, folder: &Path, password: &Path) -> Result<()> {
-    let mut make = Command::new(command.get_program());
+pub(crate) fn make_keys(kind: &str, folder: &Path, password: &Path) -> Result<()> {
+    let mut make = quorate();
     make.args(["firewall", kind, "--directory"])
         .arg(folder)
         .arg("--key-store-password-file")
@@ -140,7 +137,7 @@ fn make_keys(command: &Command, kind: &str, folder: &Path, password: &Path) -> R
     run(&mut make).map(drop)
 }
 
-fn stores(folder: &Path, whose: &str) -> String {
+pub(crate) fn stores(folder: &Path, whose: &str) -> String {
     format!(
         "sslKeystore = \"{0}/{whose}.json\", keyStorePassword = {PASSWORD}, \
          trustStoreFile = \"{0}/{whose}-trust.json\", trustStorePassword = {PASSWORD}",
@@ -150,12 +147,13 @@ fn stores(folder: &Path, whose: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_of_floats_and_bridges_during_payments_lose_and_double_nothing() -> Result<()> {
-    kills(Engine::Sqlite, wanted("QUORATE_FAULT_PAYMENTS", 100)?).await
+    kills(Engine::Sqlite, tier::scale(0, 100)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the same faults as the test on SQLite"]
 async fn kills_of_floats_and_bridges_lose_and_double_nothing_on_postgres() -> Result<()> {
-    kills(Engine::Postgres, wanted("QUORATE_FAULT_PAYMENTS", 50)?).await
+    kills(Engine::Postgres, 50).await
 }
 
 /// Two parties behind firewalls, a notary that is not, and all of them at work.
@@ -191,12 +189,11 @@ async fn stage(engine: Engine) -> Result<Stage> {
         },
     ];
     let mut network = Network::make(engine, &plans).await?;
-    let program = network.quorate();
     for (kind, folder) in [
         ("generate-internal-artemis-ssl-keystores", &artemis),
         ("generate-internal-tunnel-ssl-keystores", &tunnel),
     ] {
-        make_keys(&program, kind, folder, &password)?;
+        make_keys(kind, folder, &password)?;
     }
     network.start().await?;
 
@@ -263,9 +260,12 @@ fn payer(network: &mut Network, payer: &str, payee: &str, prefix: &'static str) 
     })
 }
 
+/// Kills every process once, and then random ones until each party has made `payments`.
 async fn kills(engine: Engine, payments: u64) -> Result<()> {
     let _machine = machine::shared();
-    let mut chance = Chance::new("firewall")?;
+    let mut chance = Chance::seeded();
+    let (under_way, coins) = tier::scale((2, 4), (6, 30));
+    let pause = Duration::from_millis(tier::scale(200, 1));
     let Stage {
         mut firewalls,
         mut network,
@@ -273,24 +273,41 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
     } = stage(engine).await?;
     let a = payer(&mut network, "PartyA", "PartyB", "from-a")?;
     let b = payer(&mut network, "PartyB", "PartyA", "from-b")?;
-    issue(&a.client, COINS, EACH).await?;
-    issue(&b.client, COINS, EACH).await?;
+    issue(&a.client, coins, EACH).await?;
+    issue(&b.client, coins, EACH).await?;
 
     let began = Instant::now();
     let loads = [
-        Load::closed(a.clone(), UNDER_WAY, payments),
-        Load::closed(b.clone(), UNDER_WAY, payments),
+        Load::at_rate(a.clone(), under_way, pause),
+        Load::at_rate(b.clone(), under_way, pause),
     ];
     let mut kills = 0;
-    while !loads.iter().all(Load::is_over) {
-        sleep(chance.between(PAUSES.0, PAUSES.1)).await;
-        let victim = chance.below(firewalls.len() + 1);
+    // Every firewall, and then the node behind the floats.
+    let victims = firewalls.len() + 1;
+    while !loads.iter().any(Load::is_over)
+        && (kills < victims || loads.iter().any(|load| load.count() < payments))
+    {
+        // Each victim is killed once while payments flow. Later kills may also interrupt a recovery.
+        let first_round = kills < victims;
+        if first_round {
+            loads[0].progress(1).await?;
+        } else {
+            sleep(chance.between(PAUSES.0, PAUSES.1)).await;
+        }
+        let victim = chance.victim(kills, victims);
         let death = chance.between(DEATHS.0, DEATHS.1);
         match firewalls.get_mut(victim) {
             Some(firewall) => {
                 firewall.kill()?;
+                if first_round && firewall.label.starts_with("float") {
+                    // At least one of these payments passes through the other float, whose log is checked below.
+                    loads[0].progress(under_way as u64 + 1).await?;
+                }
                 sleep(death).await;
                 firewall.spawn()?;
+                if first_round {
+                    firewall.ready().await?;
+                }
             }
             None => {
                 let node = network.machine("PartyB");
@@ -303,19 +320,16 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
         kills += 1;
     }
     let [load_a, load_b] = loads;
-    let (settled_a, settled_b) = (load_a.all().await?, load_b.all().await?);
+    let (settled_a, settled_b) = (load_a.stop().await?, load_b.stop().await?);
     println!(
-        "2 x {payments} payments through firewalls on {engine:?} in {}, under {kills} kills",
+        "{} payments through firewalls on {engine:?} in {}, under {kills} kills",
+        settled_a.len() + settled_b.len(),
         millis(began.elapsed())
-    );
-    ensure!(
-        kills > 3,
-        "the payments were over before anything was killed"
     );
     a.ask_again(&settled_a).await?;
     b.ask_again(&settled_b).await?;
     books::at_rest(&network).await?;
-    let worth = COINS as i64 * EACH;
+    let worth = coins as i64 * EACH;
     books::reconcile(
         &network,
         &[("PartyA", worth), ("PartyB", worth)],
@@ -366,23 +380,33 @@ async fn a_bridge_or_float_that_hangs_is_left_for_the_other() -> Result<()> {
         _keys,
     } = stage(Engine::Sqlite).await?;
     let a = payer(&mut network, "PartyA", "PartyB", "from-a")?;
-    issue(&a.client, COINS, EACH).await?;
+    issue(&a.client, 1, EACH).await?;
     let mut settled = vec![a.pay(0, 100).await?];
-    for (number, label) in (1..).zip(["float-1", "bridge-1", "float-2", "bridge-2"]) {
-        let victim = firewalls.iter().find(|firewall| firewall.label == label);
-        let victim = victim.context("it is one of them")?;
-        victim.signal(Signal::STOP)?;
+    // Each round takes ten seconds or more, so the default tier stops a float and a bridge together.
+    let rounds: &[&[&str]] = tier::scale(
+        &[&["float-1", "bridge-1"]],
+        &[&["float-1"], &["bridge-1"], &["float-2"], &["bridge-2"]],
+    );
+    for (number, labels) in (1..).zip(rounds) {
+        let signal = |signal| {
+            let mut victims = firewalls.iter().filter(|one| labels.contains(&one.label));
+            victims.try_for_each(|victim| victim.signal(signal))
+        };
+        signal(Signal::STOP)?;
         let paid = timeout(HANG, a.pay(number, 100)).await;
-        victim.signal(Signal::CONT)?;
-        let paid = paid.with_context(|| format!("no payment while {label} hangs"))??;
-        println!("while {label} hangs, a payment takes {}", millis(paid.took));
+        signal(Signal::CONT)?;
+        let paid = paid.with_context(|| format!("no payment with {labels:?} stopped"))??;
+        println!(
+            "with {labels:?} stopped, a payment takes {}",
+            millis(paid.took)
+        );
         settled.push(paid);
         for firewall in &firewalls {
             firewall.ready().await?;
         }
     }
     books::at_rest(&network).await?;
-    let issued = [("PartyA", COINS as i64 * EACH)];
+    let issued = [("PartyA", EACH)];
     books::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
     firewalls.clear();
     network.finish().await

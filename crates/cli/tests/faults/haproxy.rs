@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use quorate_rpc::Client;
-use quorate_testkit::machine;
 use quorate_testkit::ports::free_port;
+use quorate_testkit::{machine, tier};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
@@ -20,8 +20,6 @@ use crate::support::{PATIENCE, millis, until};
 /// Where Debian installs it; not everybody has that on the path.
 const PROGRAM: &str = "/usr/sbin/haproxy";
 const PROBES: Duration = Duration::from_millis(100);
-/// How long the nodes are watched while nobody but HAProxy comes.
-const QUIET: Duration = Duration::from_secs(2);
 /// How soon traffic meets the new hot one, after the old one on the same machine is gone: the takeover, two probes that
 /// fail and one that succeeds, and the reconnection of whoever was cut off.
 const SOON: Duration = Duration::from_secs(5);
@@ -94,7 +92,12 @@ fn with_environment_of(other: &Command) -> Command {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn traffic_follows_the_hot_machine_and_probes_are_harmless() -> Result<()> {
-    let _machine = machine::shared();
+    let _machine = machine::exclusive();
+    // The test is exclusive, so the default tier keeps it short.
+    let signals: &[Signal] = tier::scale(
+        &[Signal::KILL, Signal::TERM],
+        &[Signal::KILL, Signal::TERM, Signal::KILL],
+    );
     let front = Ports {
         p2p: free_port(),
         rpc: free_port(),
@@ -123,32 +126,25 @@ async fn traffic_follows_the_hot_machine_and_probes_are_harmless() -> Result<()>
         recipient: network.machine("PartyA").name.clone(),
         prefix: "from B",
     };
-    issue(&a.client, 5, 100_000).await?;
-    issue(&b.client, 5, 100_000).await?;
+    issue(&a.client, 2, 100_000).await?;
+    issue(&b.client, 2, 100_000).await?;
 
     let mut number = 0;
-    for (hot, cold, signal) in [
-        ("PartyB/1", "PartyB/2", "KILL"),
-        ("PartyB/2", "PartyB/1", "TERM"),
-        ("PartyB/1", "PartyB/2", "KILL"),
-    ] {
+    let (mut hot, mut cold) = ("PartyB/1", "PartyB/2");
+    for &signal in signals {
         number += 1;
         check_fronts(&mut network, &front, &b.client, hot).await?;
         a.pay(number, 100).await?;
         b.pay(number, 100).await?;
         check_quiet(&mut network).await?;
 
-        network.machine(hot).signal(if signal == "KILL" {
-            Signal::KILL
-        } else {
-            Signal::TERM
-        })?;
+        network.machine(hot).signal(signal)?;
         let gone = Instant::now();
         number += 1;
         let (to_b, from_b) = tokio::join!(a.pay(number, 100), b.pay(number, 100));
         let (to_b, from_b) = (to_b?, from_b?);
         println!(
-            "{signal} to {hot}: a payment to PartyB was settled after {}, one by PartyB after {}",
+            "{signal:?} to {hot}: a payment to PartyB was settled after {}, one by PartyB after {}",
             millis(to_b.took),
             millis(from_b.took)
         );
@@ -161,6 +157,7 @@ async fn traffic_follows_the_hot_machine_and_probes_are_harmless() -> Result<()>
         check_fronts(&mut network, &front, &b.client, cold).await?;
         network.machine(hot).spawn()?;
         network.machine(hot).in_role("standby").await?;
+        std::mem::swap(&mut hot, &mut cold);
     }
     network.finish().await
 }
@@ -197,7 +194,7 @@ async fn check_quiet(network: &mut Network) -> Result<()> {
             .of("PartyB")
             .map(|machine| machine.log().lines().count())
             .collect();
-        sleep(QUIET).await;
+        sleep(PROBES * tier::scale(4, 20)).await;
         lines = network
             .of("PartyB")
             .map(|machine| machine.log().lines().count())

@@ -2,7 +2,8 @@
 //! faults drawn from a seed. Afterwards every payment that was accepted has been settled once, no state was spent twice,
 //! all books agree, and at no time two instances wrote.
 //!
-//! Takeovers are timed, and most of them held to their bound: see [`Kind::BOUND`].
+//! The default tier injects each kind of fault once, spread over four tests. The full tier also injects all of them on both
+//! nodes in one schedule, and checks that most takeovers are prompt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use quorate_ledger::TxId;
 use quorate_rpc::{Client, Event, TrackFrom};
-use quorate_testkit::machine;
+use quorate_testkit::{machine, tier};
 use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -18,15 +19,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::books::{self, Books};
 use crate::support::gate::Passage;
-use crate::support::network::{Engine, Network, NodePlan, WAIT, run};
+use crate::support::network::{Engine, Network, NodePlan, PROMPT_TAKEOVER, WAIT, run};
 use crate::support::payments::{Load, Payer, Settled, issue};
-use crate::support::{Chance, PATIENCE, millis, until, wanted};
+use crate::support::{Chance, PATIENCE, millis, until};
 
 /// Pauses between payments of the two clients.
 const B_PAYS_EVERY: Duration = Duration::from_millis(150);
 const A_PAYS_EVERY: Duration = Duration::from_millis(400);
-/// Coins of each party, enough for all payments that can be under way during the longest fault.
-const COINS: usize = 100;
 const EACH: i64 = 1_000_000;
 /// How long a fault lasts that ends by itself.
 const LASTS: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(2_500));
@@ -69,20 +68,22 @@ enum Kind {
 }
 
 impl Kind {
-    /// Those that happen to a node, and those that happen to all at once.
-    const OF_A_NODE: [Self; 11] = [
+    /// Faults after which the standby must wait for the lease to expire.
+    const OF_A_MACHINE: [Self; 2] = [Self::Crash, Self::Stop];
+    const OF_A_PROCESS: [Self; 5] = [
         Self::Kill,
-        Self::Crash,
-        Self::Stop,
         Self::Terminate,
         Self::HandOver,
         Self::KillCold,
         Self::KillBoth,
+    ];
+    const OF_A_DATABASE_CONNECTION: [Self; 4] = [
         Self::DatabaseSilent,
         Self::DatabaseCut,
         Self::DatabaseSilentForBoth,
         Self::DatabaseCutForBoth,
     ];
+    /// Faults that are not specific to one node.
     const OF_ALL: [Self; 4] = [
         Self::DatabaseStop,
         Self::DatabaseCrash,
@@ -103,26 +104,88 @@ impl Kind {
                 | Self::DatabaseCut
         )
     }
+}
 
-    /// How soon the other instance serves on a machine that does not stand still meanwhile.
-    const BOUND: Duration = WAIT.saturating_add(Duration::from_secs(4));
+/// Faults in the order in which they happen, last first. Each has the node that it hits, or `all`.
+type Schedule = Vec<(Kind, &'static str)>;
+
+/// The time of each takeover, by the fault that caused it.
+type Takeovers = BTreeMap<Kind, Vec<Duration>>;
+
+const NODES: [&str; 2] = ["PartyB", "Notary"];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payments_survive_machine_faults() -> Result<()> {
+    inject_once(&Kind::OF_A_MACHINE).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn payments_survive_process_faults() -> Result<()> {
+    inject_once(&Kind::OF_A_PROCESS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payments_survive_database_connection_faults() -> Result<()> {
+    inject_once(&Kind::OF_A_DATABASE_CONNECTION).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payments_survive_database_server_and_peer_faults() -> Result<()> {
+    inject_once(&Kind::OF_ALL).await
+}
+
+/// Injects each of `kinds` once, alternating between the two nodes.
+async fn inject_once(kinds: &[Kind]) -> Result<()> {
+    let mut chance = Chance::seeded();
+    let nodes = NODES.into_iter().cycle().skip(chance.below(NODES.len()));
+    let faults = kinds.iter().zip(nodes).map(|(kind, node)| {
+        let hits_all = Kind::OF_ALL.contains(kind);
+        (*kind, if hits_all { "all" } else { node })
+    });
+    inject(faults.collect(), chance).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: every fault on each node in one long schedule"]
 async fn whatever_fails_no_payment_is_lost_or_doubled_and_one_writes_at_a_time() -> Result<()> {
+    let of_a_node = Kind::OF_A_PROCESS
+        .into_iter()
+        .chain(Kind::OF_A_MACHINE)
+        .chain(Kind::OF_A_DATABASE_CONNECTION);
+    let schedule = of_a_node
+        .flat_map(|kind| NODES.map(|node| (kind, node)))
+        .chain(Kind::OF_ALL.map(|kind| (kind, "all")));
+    let times = inject(schedule.collect(), Chance::seeded()).await?;
+    let all: Vec<Duration> = times.into_values().flatten().collect();
+    let late = all
+        .iter()
+        .filter(|took| **took > WAIT + PROMPT_TAKEOVER)
+        .count();
+    ensure!(late * 2 <= all.len(), "most takeovers were late: {all:?}");
+    Ok(())
+}
+
+/// Injects the faults in random order while payments flow, and then checks the databases.
+async fn inject(mut schedule: Schedule, mut chance: Chance) -> Result<Takeovers> {
     let _machine = machine::shared();
-    let mut chance = Chance::new("hot_cold")?;
+    for last in (1..schedule.len()).rev() {
+        schedule.swap(last, chance.below(last + 1));
+    }
+    // There must be a coin for every payment that is under way.
+    let (under_way, coins) = tier::scale((2, 6), (30, 100));
     let plan = [
         NodePlan::hot_cold("Notary", &["whenLost = STANDBY", "whenLost = EXIT"])
+            .with_short_lease()
             .with_database_gate(),
         NodePlan::single("PartyA").with_peer_gate(),
         NodePlan::hot_cold("PartyB", &["whenLost = EXIT", "whenLost = STANDBY"])
+            .with_short_lease()
             .with_database_gate(),
     ];
     let mut network = Network::make(Engine::Postgres, &plan).await?;
     network.start().await?;
     let b = Payer {
-        client: network.client("PartyB")?,
+        client: network.client_with_short_timeouts("PartyB")?,
         recipient: network.machine("PartyA").name.clone(),
         prefix: "from B",
     };
@@ -132,23 +195,19 @@ async fn whatever_fails_no_payment_is_lost_or_doubled_and_one_writes_at_a_time()
         prefix: "from A",
     };
     let witness = Witness::of(&b.client).await?;
-    issue(&a.client, COINS, EACH).await?;
-    issue(&b.client, COINS, EACH).await?;
+    issue(&a.client, coins, EACH).await?;
+    issue(&b.client, coins, EACH).await?;
 
     let began = Instant::now();
     let loads = [
-        Load::at_rate(b.clone(), B_PAYS_EVERY),
-        Load::at_rate(a.clone(), A_PAYS_EVERY),
+        Load::at_rate(b.clone(), under_way, B_PAYS_EVERY),
+        Load::at_rate(a.clone(), under_way, A_PAYS_EVERY),
     ];
-    let faults = wanted("QUORATE_FAULTS", 26)?;
-    let mut schedule = Vec::new();
-    let mut times: BTreeMap<Kind, Vec<Duration>> = BTreeMap::new();
+    let mut times = Takeovers::new();
     let mut hurt = false;
-    for number in 1..=faults {
-        if schedule.is_empty() {
-            schedule = shuffled(&mut chance);
-        }
-        let (kind, node) = schedule.pop().expect("it was just filled");
+    let mut number = 0;
+    while let Some((kind, node)) = schedule.pop() {
+        number += 1;
         sleep(chance.between(QUIET.0, QUIET.1)).await;
         let at = began.elapsed();
         let fault = Fault {
@@ -185,20 +244,13 @@ async fn whatever_fails_no_payment_is_lost_or_doubled_and_one_writes_at_a_time()
     let [from_b, from_a] = loads;
     let (from_b, from_a) = (from_b.stop().await?, from_a.stop().await?);
     tell(&times, began.elapsed(), &from_a, &from_b);
-    let all: Vec<Duration> = times.values().flatten().copied().collect();
-    let late = all.iter().filter(|took| **took > Kind::BOUND).count();
-    ensure!(
-        late * 2 <= all.len(),
-        "most takeovers took more than {:?}",
-        Kind::BOUND
-    );
 
     a.ask_again(&from_a).await?;
     b.ask_again(&from_b).await?;
     books::at_rest(&network).await?;
     let issued = [
-        ("PartyA", COINS as i64 * EACH),
-        ("PartyB", COINS as i64 * EACH),
+        ("PartyA", coins as i64 * EACH),
+        ("PartyB", coins as i64 * EACH),
     ];
     let payments: [(_, _, &[Settled]); 2] =
         [("PartyB", "PartyA", &from_b), ("PartyA", "PartyB", &from_a)];
@@ -206,28 +258,11 @@ async fn whatever_fails_no_payment_is_lost_or_doubled_and_one_writes_at_a_time()
     witness
         .check(&mut network, &[from_a, from_b].concat())
         .await?;
-    network.finish().await
+    network.finish().await?;
+    Ok(times)
 }
 
-/// Every fault once, in an order drawn from the seed.
-fn shuffled(chance: &mut Chance) -> Vec<(Kind, &'static str)> {
-    let mut all: Vec<_> = ["PartyB", "Notary"]
-        .into_iter()
-        .flat_map(|node| Kind::OF_A_NODE.map(|kind| (kind, node)))
-        .chain(Kind::OF_ALL.map(|kind| (kind, "all")))
-        .collect();
-    for last in (1..all.len()).rev() {
-        all.swap(last, chance.below(last + 1));
-    }
-    all
-}
-
-fn tell(
-    times: &BTreeMap<Kind, Vec<Duration>>,
-    took: Duration,
-    from_a: &[Settled],
-    from_b: &[Settled],
-) {
+fn tell(times: &Takeovers, took: Duration, from_a: &[Settled], from_b: &[Settled]) {
     println!(
         "{} payments of PartyA and {} of PartyB in {}",
         from_a.len(),
@@ -321,6 +356,9 @@ async fn roles(network: &mut Network, node: &str) -> Result<(String, String)> {
     let mut hot_and_cold = None;
     // They were well a moment ago; but where the machine stands still, a lease is lost.
     until("one hot and one cold machine", PATIENCE, async || {
+        for label in [&first, &second] {
+            network.machine(label).spawn()?;
+        }
         let of_first = network.machine(&first).role().await;
         let of_second = network.machine(&second).role().await;
         hot_and_cold = match (of_first.as_deref(), of_second.as_deref()) {
@@ -363,9 +401,16 @@ async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
         if let Some(load) = loads.iter().find(|load| load.is_over()) {
             bail!("payments have ended early, after {}", load.count());
         }
-        let mut all = BTreeMap::new();
         for machine in &mut network.machines {
             machine.spawn()?;
+        }
+        for (load, from) in loads.iter().zip(&from) {
+            if load.count() < from + 2 {
+                return Ok(Err(format!("payments stand at {}", load.count())));
+            }
+        }
+        let mut all = BTreeMap::new();
+        for machine in &network.machines {
             let role = machine.role().await.unwrap_or_default();
             all.entry(machine.organisation)
                 .or_insert_with(Vec::new)
@@ -376,11 +421,6 @@ async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
             let cold = roles.iter().filter(|role| *role == "standby").count();
             if hot != 1 || hot + cold != roles.len() {
                 return Ok(Err(format!("{organisation} has the roles {roles:?}")));
-            }
-        }
-        for (load, from) in loads.iter().zip(&from) {
-            if load.count() < from + 2 {
-                return Ok(Err(format!("payments stand at {}: {all:?}", load.count())));
             }
         }
         Ok(Ok(()))

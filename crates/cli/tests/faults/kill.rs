@@ -6,15 +6,12 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
-use quorate_testkit::machine;
+use quorate_testkit::{machine, tier};
 
 use crate::support::network::{Engine, Network, NodePlan};
 use crate::support::payments::{Load, Payer, issue};
-use crate::support::{Chance, books, millis, wanted};
+use crate::support::{Chance, books, millis};
 
-/// Payments under way at a time, and coins to make them with.
-const UNDER_WAY: usize = 12;
-const COINS: usize = 40;
 /// What each coin is worth, in minor units.
 const EACH: i64 = 1_000_000;
 /// Pause between two kills.
@@ -24,17 +21,19 @@ const DEATHS: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(300)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_during_payments_lose_and_double_nothing_on_sqlite() -> Result<()> {
-    kills(Engine::Sqlite, wanted("QUORATE_FAULT_PAYMENTS", 1_000)?).await
+    kills(Engine::Sqlite).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_during_payments_lose_and_double_nothing_on_postgres() -> Result<()> {
-    kills(Engine::Postgres, wanted("QUORATE_FAULT_PAYMENTS", 1_000)?).await
+    kills(Engine::Postgres).await
 }
 
-async fn kills(engine: Engine, payments: u64) -> Result<()> {
+/// Kills every node once. In the full tier, goes on killing random nodes until 1,000 payments have settled.
+async fn kills(engine: Engine) -> Result<()> {
     let _machine = machine::shared();
-    let mut chance = Chance::new("kill")?;
+    let mut chance = Chance::seeded();
+    let (payments, under_way, coins) = tier::scale((0, 4, 8), (1_000, 12, 40));
     let nodes = ["Notary", "PartyA", "PartyB"];
     let mut network = Network::make(engine, &nodes.map(NodePlan::single)).await?;
     network.start().await?;
@@ -43,21 +42,26 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
         recipient: network.machine("PartyB").name.clone(),
         prefix: "payment",
     };
-    issue(&payer.client, COINS, EACH).await?;
+    issue(&payer.client, coins, EACH).await?;
 
     let began = Instant::now();
-    let load = Load::closed(payer.clone(), UNDER_WAY, payments);
+    let load = Load::closed(payer.clone(), under_way, u64::MAX);
     let mut kills = 0;
-    while !load.is_over() {
-        sleep(chance.between(PAUSES.0, PAUSES.1)).await;
-        let victim = network.machine(nodes[chance.below(nodes.len())]);
+    while !load.is_over() && (kills < nodes.len() || load.count() < payments) {
+        if kills < nodes.len() {
+            // Each node is killed once while payments flow. Later kills may also interrupt a recovery.
+            load.progress(2).await?;
+        } else {
+            sleep(chance.between(PAUSES.0, PAUSES.1)).await;
+        }
+        let victim = network.machine(nodes[chance.victim(kills, nodes.len())]);
         victim.kill()?;
         sleep(chance.between(DEATHS.0, DEATHS.1)).await;
         victim.spawn()?;
         victim.serving().await?;
         kills += 1;
     }
-    let settled = load.all().await?;
+    let settled = load.stop().await?;
     println!(
         "{} payments on {engine:?} in {}, under {kills} kills; the slowest took {}",
         settled.len(),
@@ -70,11 +74,10 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
                 .unwrap_or_default()
         ),
     );
-    assert_eq!(settled.len() as u64, payments);
     payer.ask_again(&settled).await?;
     let rest = books::at_rest(&network).await?;
     println!("at rest {} later", millis(rest));
-    let issued = [("PartyA", COINS as i64 * EACH)];
+    let issued = [("PartyA", coins as i64 * EACH)];
     books::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
     network.finish().await
 }

@@ -1,9 +1,11 @@
-//! What happens when I kill this process now? Real processes are killed, stopped and cut off at moments drawn from a
-//! seed, while a client pays; afterwards the books of all of them must be right.
+//! Fault injection with real processes. Nodes, notaries and firewalls are killed, stopped and disconnected while a client
+//! makes payments. Afterwards their databases must agree.
 //!
-//! `QUORATE_FAULT_SEED` repeats a run's schedule. More than the default is done if these say so: `QUORATE_FAULT_PAYMENTS`
-//! (`kill`), `QUORATE_FAULT_ROUNDS` (`fencing`), `QUORATE_FAULTS` (`hot_cold`). The tests run one at a time, because they
-//! measure times; see `support::Alone`.
+//! The default tier injects each kind of fault under a light load, with a fixed seed. The full tier adds long random
+//! schedules under a heavy load. A failed test prints its seed and saves the logs of its processes.
+//!
+//! The tests run concurrently with other tests, so leases do not expire unless a test asks for that
+//! (`NodePlan::with_short_lease`). Tight bounds on failover time are checked only by tests that hold `machine::exclusive`.
 
 #![allow(
     clippy::unwrap_used,
@@ -19,6 +21,7 @@ mod hot_cold;
 mod judges;
 mod kill;
 mod operators;
+mod restart;
 mod standby;
 mod support;
 mod workers;

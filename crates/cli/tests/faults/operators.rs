@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use tokio::time::timeout;
 
 use crate::support::books::Books;
-use crate::support::network::{Engine, Machine, Network, NodePlan, USER, get, run};
+use crate::support::network::{Engine, Machine, Network, NodePlan, USER, get, quorate, run};
 use crate::support::{PATIENCE, until};
 
 /// Runs a node that must refuse to start: everything it said.
@@ -49,7 +49,7 @@ fn check_names(text: &str, wanted: &[&str]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interval_that_loses_the_lease_between_two_renewals_is_refused() -> Result<()> {
     let _machine = machine::shared();
-    let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
+    let plan = [NodePlan::hot_cold("PartyB", &["", ""]).with_short_lease()];
     let network = Network::make(Engine::Sqlite, &plan).await?;
     for machine in &network.machines {
         for interval in ["500", "499"] {
@@ -71,8 +71,8 @@ async fn a_second_process_in_the_same_directory_is_refused() -> Result<()> {
     let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
     let mut network = Network::make(Engine::Sqlite, &plan).await?;
     network.start().await?;
-    for label in ["PartyB/1", "PartyB/2"] {
-        let machine = network.machine(label);
+    // Concurrently, because each second process first waits for the running one to exit.
+    let refusals = network.machines.iter().map(async |machine| {
         // Not even for want of a port that both listen on.
         let text = machine
             .configuration
@@ -86,7 +86,9 @@ async fn a_second_process_in_the_same_directory_is_refused() -> Result<()> {
         check_names(&said, &[&directory, "[errorCode=already-running"])?;
         let log = machine.log();
         ensure!(!log.contains("does not run"), "it is the other's: {log}");
-    }
+        Ok(())
+    });
+    futures::future::try_join_all(refusals).await?;
     let roles = [("PartyB/1", "active"), ("PartyB/2", "standby")];
     for (label, role) in roles {
         let machine = network.machine(label);
@@ -320,7 +322,7 @@ async fn a_database_user_without_rights_is_refused() -> Result<()> {
 /// What PartyB answers to a command in the shell.
 fn ask(network: &mut Network, tls: &[&str], command: &str) -> Result<String> {
     let address = format!("127.0.0.1:{}", network.machine("PartyB").ports.rpc);
-    let mut shell = network.quorate();
+    let mut shell = quorate();
     shell
         .args(["shell", "--address", &address])
         .args(["--user", USER, "--password", USER])

@@ -10,21 +10,20 @@ use quorate_cash::{Paid, Payment};
 use quorate_flow::Flow;
 use quorate_rpc::api::ClientId;
 use quorate_rpc::{Event, TrackFrom};
-use quorate_testkit::machine;
+use quorate_testkit::{machine, tier};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
+use crate::support::books::Books;
 use crate::support::gate::Passage;
 use crate::support::network::{
-    Engine, Machine, Network, NodePlan, TAKEOVER, UPDATE, WAIT, client_of, run,
+    Engine, LONG_WAIT, Machine, Network, NodePlan, PROMPT_TAKEOVER, TAKEOVER, UPDATE, WAIT,
+    client_of, run,
 };
 use crate::support::payments::{CURRENCY, Payer, issue};
 use crate::support::{PATIENCE, millis, until};
-
-/// Intervals at which nobody's lease lapses while a test has patience: whoever takes over does so for another reason.
-const LONG: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(120));
 
 /// How long a payment may take if the recipient's first address hangs: well below one attempt's time.
 const PAST_A_SILENT_ONE: Duration = Duration::from_secs(5);
@@ -52,8 +51,7 @@ async fn check_closed(machine: &Machine) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_opens_no_port_and_says_who_serves() -> Result<()> {
     let _machine = machine::shared();
-    let mut node = NodePlan::hot_cold("PartyB", &["", "", ""]);
-    node.intervals = LONG;
+    let node = NodePlan::hot_cold("PartyB", &["", "", ""]);
     let mut network = Network::make(Engine::Sqlite, &[node]).await?;
     network.start().await?;
 
@@ -72,7 +70,7 @@ async fn a_standby_opens_no_port_and_says_who_serves() -> Result<()> {
         assert_eq!(report["holder"], holder.as_str());
         assert_eq!(report["generation"], 1);
         let lapses = report["takeoverInMillis"].as_u64().unwrap_or(u64::MAX);
-        ensure!(u128::from(lapses) <= LONG.1.as_millis(), "{report}");
+        ensure!(u128::from(lapses) <= LONG_WAIT.as_millis(), "{report}");
         ensure!(
             report["heldSince"].is_string() && report["renewedAt"].is_string(),
             "{report}"
@@ -113,6 +111,10 @@ async fn a_standby_opens_no_port_and_says_who_serves() -> Result<()> {
             millis(ended.elapsed())
         );
         let former = std::mem::replace(&mut hot, next.unwrap_or_default());
+        if end == "terminate" {
+            // It releases the lease before it exits.
+            network.machine(&former).ended().await?;
+        }
         network.machine(&former).spawn()?;
         network.machine(&former).in_role("standby").await?;
     }
@@ -132,37 +134,34 @@ async fn a_standby_opens_no_port_and_says_who_serves() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_without_its_database_says_so_until_it_has_it_again() -> Result<()> {
     let _machine = machine::shared();
-    let mut node = NodePlan::hot_cold("PartyB", &["", ""]).with_database_gate();
-    node.intervals = LONG;
+    let node = NodePlan::hot_cold("PartyB", &["", ""]).with_database_gate();
     let mut network = Network::make(Engine::Postgres, &[node]).await?;
     network.start().await?;
     let cold = network.machine("PartyB/2");
     for (passage, code) in [(Passage::Cut, 503), (Passage::Open, 200)] {
         let gate = cold.database_gate.as_ref();
         gate.context("it has a gate")?.set(passage);
-        until("its health", PATIENCE, async || {
+        let (exit_code, health_says, console_says) = match passage {
+            Passage::Open => (0, "OK - PartyB: standby, standing by", "stands by: "),
+            _ => (2, "[errorCode=database]", "[errorCode=database, "),
+        };
+        until("its health and console", PATIENCE, async || {
             let (status, health) = cold.get("/healthz").await?;
-            Ok(if status == code { Ok(()) } else { Err(health) })
+            let console = fs::read_to_string(cold.console())?;
+            let last = console.lines().last().unwrap_or_default();
+            Ok(if status == code && last.contains(console_says) {
+                Ok(())
+            } else {
+                Err(format!("{health}\n{last}"))
+            })
         })
         .await?;
         let health = cold.command(&["health"]).output()?;
         let said = String::from_utf8_lossy(&health.stdout).into_owned();
-        let (wanted, words) = match passage {
-            Passage::Open => (0, "OK - PartyB: standby, standing by"),
-            _ => (2, "[errorCode=database]"),
-        };
         ensure!(
-            health.status.code() == Some(wanted) && said.contains(words),
+            health.status.code() == Some(exit_code) && said.contains(health_says),
             "{said}"
         );
-        // The last word on the console, too.
-        let last = fs::read_to_string(cold.console())?;
-        let last = last.lines().last().unwrap_or_default();
-        let words = match passage {
-            Passage::Open => "stands by: ",
-            _ => "[errorCode=database, ",
-        };
-        ensure!(last.contains(words), "{last}");
     }
     cold.in_role("standby").await?;
     network.finish().await
@@ -204,7 +203,22 @@ async fn when_held_says_whether_to_wait_to_end_or_to_ask() -> Result<()> {
     network.machine("PartyB/2").spawn()?;
     network.machine("PartyB/2").serving().await?;
     network.machine("PartyB/2").kill()?;
-    tokio::time::sleep(WAIT + UPDATE).await;
+    let mut books = Books::open(&network.machine("PartyB").database).await?;
+    books.execute("UPDATE leases SET renewed_at = 0").await?;
+    until(
+        "the standby reports an expired lease",
+        PATIENCE,
+        async || {
+            let (_, report) = network.machine("PartyB/3").readiness().await?;
+            let expired = report["takeoverInMillis"] == 0 && report["trouble"].is_string();
+            Ok(if expired {
+                Ok(())
+            } else {
+                Err(report.to_string())
+            })
+        },
+    )
+    .await?;
     assert_eq!(
         network.machine("PartyB/3").role().await.as_deref(),
         Some("standby")
@@ -237,76 +251,85 @@ async fn when_held_says_whether_to_wait_to_end_or_to_ask() -> Result<()> {
     network.finish().await
 }
 
+/// Stops the holder `from` and waits until `to` serves; returns how long that took. Checks, by the database's clock, that the
+/// short lease had expired.
+async fn take_over_from_stopped(network: &mut Network, from: &str, to: &str) -> Result<Duration> {
+    let mut books = Books::open(&network.machine(from).database).await?;
+    let renewed_at = books.renewed_at().await?;
+    network.machine(from).signal(Signal::STOP)?;
+    let took = network.machine(to).serving().await?;
+    println!("{to} took over after {}", millis(took));
+    let term = books
+        .terms()
+        .await?
+        .pop()
+        .context("the lease has a history")?;
+    let age = Duration::from_micros((term.acquired_at - renewed_at).try_into()?);
+    // SQLite's clock counts milliseconds.
+    ensure!(
+        age + Duration::from_millis(1) >= WAIT,
+        "{to} took the lease {age:?} after a renewal, before it expired"
+    );
+    Ok(took)
+}
+
 /// A machine of which nobody can tell whether it lives: the standby waits for the interval, and not longer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_holder_is_succeeded_when_its_lease_lapses() -> Result<()> {
-    let _machine = machine::shared();
-    let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
+    let _machine = machine::exclusive();
+    let plan = [NodePlan::hot_cold("PartyB", &["", ""]).with_short_lease()];
     let mut network = Network::make(Engine::Sqlite, &plan).await?;
     network.start().await?;
-    network.machine("PartyB/1").signal(Signal::STOP)?;
-    let stopped = Instant::now();
-    network.machine("PartyB/2").serving().await?;
-    let took = stopped.elapsed();
-    println!("takeover from a stopped holder after {}", millis(took));
-    ensure!(took <= WAIT + TAKEOVER, "it took {took:?}");
-    ensure!(
-        took + UPDATE >= WAIT - UPDATE,
-        "the lease was taken after {took:?}, before it lapsed"
-    );
+    let took = take_over_from_stopped(&mut network, "PartyB/1", "PartyB/2").await?;
+    ensure!(took <= WAIT + PROMPT_TAKEOVER, "it took {took:?}");
     network.finish().await
 }
 
-/// Who may take over, and when, is judged by the database's clock: a machine that is an hour ahead takes nothing early, and
-/// one that is an hour behind takes nothing late.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_whose_clock_is_wrong_keeps_to_the_intervals() -> Result<()> {
-    let _machine = machine::shared();
-    let plan = [NodePlan::hot_cold("PartyB", &["", ""])];
-    let mut network = Network::make(Engine::Postgres, &plan).await?;
-    for (offset, ahead) in [("+1h", 3_600), ("-1h", -3_600)] {
-        network.machine("PartyB/2").clock = Some(offset);
-        network.machine("PartyB/1").spawn()?;
-        network.machine("PartyB/1").serving().await?;
-        network.machine("PartyB/2").spawn()?;
-        network.machine("PartyB/2").in_role("standby").await?;
-        tokio::time::sleep(WAIT * 2).await;
-        assert_eq!(
-            network.machine("PartyB/1").role().await.as_deref(),
-            Some("active"),
-            "{offset}"
-        );
+async fn a_machine_whose_clock_is_ahead_keeps_to_the_intervals() -> Result<()> {
+    wrong_clock("+1h", 3_600).await
+}
 
-        // The right one falls silent, then the wrong one.
-        for (from, to) in [("PartyB/1", "PartyB/2"), ("PartyB/2", "PartyB/1")] {
-            network.machine(from).signal(Signal::STOP)?;
-            let stopped = Instant::now();
-            network.machine(to).serving().await?;
-            let took = stopped.elapsed();
-            println!("{offset}: {to} took over after {}", millis(took));
-            ensure!(
-                took <= WAIT + TAKEOVER && took + UPDATE >= WAIT - UPDATE,
-                "{offset}: {to} took over after {took:?}"
-            );
-            let address = format!("127.0.0.1:{}", network.machine(to).ports.rpc);
-            let client = client_of([address])?;
-            run(&mut network.machine(to).command(&["health"]))?;
-            let there = client.current_node_time().await?.as_micros() / 1_000_000;
-            let here = std::time::SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
-            let shown = there - i64::try_from(here)?;
-            let wanted = if to == "PartyB/2" { ahead } else { 0 };
-            ensure!(
-                (shown - wanted).abs() < 60,
-                "its clock is ahead by {shown} s"
-            );
-            drop(client);
-            let fenced = network.machine(from);
-            fenced.signal(Signal::CONT)?;
-            fenced.ended().await?;
-            fenced.spawn()?;
-            fenced.in_role("standby").await?;
-        }
-        network.stop().await?;
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_whose_clock_is_behind_keeps_to_the_intervals() -> Result<()> {
+    wrong_clock("-1h", -3_600).await
+}
+
+/// The database's clock decides when a lease expires: a machine that is an hour ahead takes nothing early, and one that is
+/// an hour behind takes nothing late. `ahead` is `offset` in seconds.
+async fn wrong_clock(offset: &'static str, ahead: i64) -> Result<()> {
+    let _machine = machine::shared();
+    let plan = [NodePlan::hot_cold("PartyB", &["", ""]).with_short_lease()];
+    let mut network = Network::make(Engine::Postgres, &plan).await?;
+    network.machine("PartyB/2").clock = Some(offset);
+    network.start().await?;
+    tokio::time::sleep(tier::scale(UPDATE, WAIT * 2)).await;
+    assert_eq!(
+        network.machine("PartyB/1").role().await.as_deref(),
+        Some("active")
+    );
+
+    // The right one falls silent, then the wrong one.
+    for (from, to) in [("PartyB/1", "PartyB/2"), ("PartyB/2", "PartyB/1")] {
+        let took = take_over_from_stopped(&mut network, from, to).await?;
+        ensure!(took <= WAIT + TAKEOVER, "{to} took over after {took:?}");
+        let address = format!("127.0.0.1:{}", network.machine(to).ports.rpc);
+        let client = client_of([address])?;
+        run(&mut network.machine(to).command(&["health"]))?;
+        let there = client.current_node_time().await?.as_micros() / 1_000_000;
+        let here = std::time::SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+        let shown = there - i64::try_from(here)?;
+        let wanted = if to == "PartyB/2" { ahead } else { 0 };
+        ensure!(
+            (shown - wanted).abs() < 60,
+            "its clock is ahead by {shown} s"
+        );
+        drop(client);
+        let fenced = network.machine(from);
+        fenced.signal(Signal::CONT)?;
+        fenced.ended().await?;
+        fenced.spawn()?;
+        fenced.in_role("standby").await?;
     }
     network.finish().await
 }
@@ -406,9 +429,8 @@ async fn a_client_finds_its_flows_and_updates_on_the_other_machine() -> Result<(
     network.finish().await
 }
 
-/// The guides' intervals: a minute of waiting, so only for those who ask for it.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes more than a minute; run it with --ignored"]
+#[ignore = "full tier: waits 40 s for a lease with the default intervals to expire"]
 async fn a_stopped_holder_is_succeeded_at_the_guides_intervals() -> Result<()> {
     let _machine = machine::shared();
     let mut node = NodePlan::hot_cold("PartyB", &["", ""]);
@@ -434,7 +456,7 @@ async fn a_stopped_holder_is_succeeded_at_the_guides_intervals() -> Result<()> {
 /// that look for the node find the other one all the same.
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_find_the_new_machine_though_the_old_one_is_only_silent() -> Result<()> {
-    let _machine = machine::shared();
+    let _machine = machine::exclusive();
     let plan = [
         NodePlan::single("Notary"),
         NodePlan::single("PartyA"),
@@ -448,9 +470,10 @@ async fn peers_find_the_new_machine_though_the_old_one_is_only_silent() -> Resul
         recipient: network.machine("PartyB").name.clone(),
         prefix: "payment",
     };
-    issue(&payer.client, 5, 10_000).await?;
+    issue(&payer.client, 1, 10_000).await?;
     payer.pay(1, 100).await?;
     network.machine("PartyB/1").signal(Signal::STOP)?;
+    run(&mut network.machine("PartyB/2").command(&["promote", "--force"]))?;
     network.machine("PartyB/2").serving().await?;
     // So that it looks for PartyB now. A connection that it had would be found dead first, after its own time.
     network.machine("PartyA").kill()?;

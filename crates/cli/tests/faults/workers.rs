@@ -5,15 +5,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use tokio::time::{Instant, sleep};
 
-use quorate_testkit::machine;
+use quorate_testkit::{machine, tier};
 
 use crate::support::network::{Engine, Network, NodePlan};
 use crate::support::payments::{Load, Payer, issue};
-use crate::support::{Chance, books, millis, wanted};
+use crate::support::{Chance, PATIENCE, books, millis, until};
 
-/// Payments under way at a time, and coins to make them with.
-const UNDER_WAY: usize = 8;
-const COINS: usize = 20;
 /// What each coin is worth, in minor units.
 const EACH: i64 = 1_000_000;
 /// Pause between two kills, and how long the killed one stays dead: long enough that others have to help.
@@ -43,36 +40,49 @@ fn payer(network: &mut Network) -> Result<Payer> {
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_go_on_with_the_worker_that_is_left() -> Result<()> {
     let _machine = machine::shared();
-    for dead in ["Worker1", "Worker2"] {
+    let (payments, under_way, coins) = tier::scale((6, 3, 6), (20, 8, 20));
+    let workers = ["Worker1", "Worker2"];
+    for dead in workers.into_iter().take(tier::scale(1, 2)) {
         let mut network = Network::make(Engine::Sqlite, &plan()).await?;
         network.start().await?;
         let payer = payer(&mut network)?;
-        issue(&payer.client, COINS, EACH).await?;
-        let mut settled = Load::closed(payer.clone(), UNDER_WAY, 20).all().await?;
-        // Both have done their part.
-        for worker in ["Worker1", "Worker2"] {
-            let (_, metrics) = network.machine(worker).get("/metrics").await?;
-            let commits = metrics
-                .lines()
-                .find_map(|line| line.strip_prefix("quorate_notary_commits_total "));
-            ensure!(
-                commits.is_some_and(|count| count != "0"),
-                "{worker} has signed nothing: {commits:?}"
-            );
+        issue(&payer.client, coins, EACH).await?;
+        let load = Load::closed(payer.clone(), under_way, u64::MAX);
+        load.progress(tier::scale(1, payments)).await?;
+        for worker in workers {
+            until(&format!("a commit by {worker}"), PATIENCE, async || {
+                let (_, metrics) = network.machine(worker).get("/metrics").await?;
+                let commits = metrics
+                    .lines()
+                    .find_map(|line| line.strip_prefix("quorate_notary_commits_total "));
+                Ok(match commits {
+                    None | Some("0") => Err(format!("{commits:?}")),
+                    Some(_) => Ok(()),
+                })
+            })
+            .await?;
         }
+        let mut settled = load.stop().await?;
         network.machine(dead).kill()?;
         let began = Instant::now();
         let payer = Payer {
             prefix: "after",
             ..payer
         };
-        settled.extend(Load::closed(payer.clone(), UNDER_WAY, 20).all().await?);
-        println!("20 payments without {dead} in {}", millis(began.elapsed()));
+        settled.extend(
+            Load::closed(payer.clone(), under_way, payments)
+                .all()
+                .await?,
+        );
+        println!(
+            "{payments} payments without {dead} in {}",
+            millis(began.elapsed())
+        );
         // What was asked of the dead one is answered when it is back, and changes nothing.
         network.machine(dead).spawn()?;
         network.machine(dead).serving().await?;
         books::at_rest(&network).await?;
-        let issued = [("PartyA", COINS as i64 * EACH)];
+        let issued = [("PartyA", coins as i64 * EACH)];
         books::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
         // Whoever has to answer for it reads it out on any worker's machine.
         let spent = network.machine(dead).run(&[
@@ -99,29 +109,39 @@ async fn payments_go_on_with_the_worker_that_is_left() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_of_workers_lose_and_double_nothing_on_postgres() -> Result<()> {
     let _machine = machine::shared();
-    let mut chance = Chance::new("workers")?;
+    let mut chance = Chance::seeded();
+    let (payments, under_way, coins) = tier::scale((0, 3, 6), (100, 8, 20));
     let mut network = Network::make(Engine::Postgres, &plan()).await?;
     network.start().await?;
     let payer = payer(&mut network)?;
-    issue(&payer.client, COINS, EACH).await?;
-    let payments = wanted("QUORATE_FAULT_PAYMENTS", 100)?;
-    let load = Load::closed(payer.clone(), UNDER_WAY, payments);
+    issue(&payer.client, coins, EACH).await?;
+    let load = Load::closed(payer.clone(), under_way, u64::MAX);
     let mut kills = 0;
-    while !load.is_over() {
-        sleep(chance.between(PAUSES.0, PAUSES.1)).await;
+    while !load.is_over() && (kills < 2 || load.count() < payments) {
+        if kills < 2 {
+            // Each worker is killed once while payments flow. Later kills may also interrupt a recovery.
+            load.progress(2).await?;
+        } else {
+            sleep(chance.between(PAUSES.0, PAUSES.1)).await;
+        }
         // Never both: one of two is what they are there for.
-        let victim = network.machine(["Worker1", "Worker2"][chance.below(2)]);
+        let victim = network.machine(["Worker1", "Worker2"][chance.victim(kills, 2)]);
         victim.kill()?;
-        sleep(chance.between(DEATHS.0, DEATHS.1)).await;
+        if kills < 2 {
+            // At least one of these payments starts and ends without the victim.
+            load.progress(under_way as u64 + 1).await?;
+        } else {
+            sleep(chance.between(DEATHS.0, DEATHS.1)).await;
+        }
         victim.spawn()?;
         victim.serving().await?;
         kills += 1;
     }
-    let settled = load.all().await?;
+    let settled = load.stop().await?;
     println!("{} payments under {kills} kills of workers", settled.len());
     payer.ask_again(&settled).await?;
     books::at_rest(&network).await?;
-    let issued = [("PartyA", COINS as i64 * EACH)];
+    let issued = [("PartyA", coins as i64 * EACH)];
     books::reconcile(&network, &issued, &[("PartyA", "PartyB", &settled)]).await?;
     network.finish().await
 }

@@ -119,6 +119,12 @@ impl Books {
             .await
     }
 
+    /// When the lease was last renewed, in microseconds since 1970 by the database's clock.
+    pub(crate) async fn renewed_at(&mut self) -> Result<i64> {
+        self.number("SELECT renewed_at FROM leases WHERE resource = 'node'")
+            .await
+    }
+
     /// Whether anybody has a transaction open that has written. On PostgreSQL: and does not go on with it.
     pub(crate) async fn is_somebody_writing(&mut self) -> Result<bool> {
         if self.engine == Engine::Postgres {

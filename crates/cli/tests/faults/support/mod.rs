@@ -11,38 +11,23 @@ pub(crate) mod payments;
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use quorate_testkit::tier;
 use tokio::time::{Instant, sleep};
 
 /// Pause between two looks at a condition.
-pub(crate) const POLL: Duration = Duration::from_millis(20);
+pub(crate) const POLL: Duration = Duration::from_millis(50);
 /// How long a condition may take that has no bound of its own.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-
-/// The variable that repeats a run: the seed that a former run has printed.
-const SEED: &str = "QUORATE_FAULT_SEED";
-
-/// A number from the environment, if somebody wants more or less than the default.
-pub(crate) fn wanted(variable: &str, default: u64) -> Result<u64> {
-    match std::env::var(variable) {
-        Ok(text) => text
-            .parse()
-            .with_context(|| format!("{variable}={text} is not a number")),
-        Err(_) => Ok(default),
-    }
-}
 
 /// Repeatable chance: SplitMix64.
 #[derive(Debug)]
 pub(crate) struct Chance(u64);
 
 impl Chance {
-    /// A seed of the moment, or the one that the environment gives; printed, to repeat the run.
-    pub(crate) fn new(test: &str) -> Result<Self> {
-        let moment = std::time::SystemTime::UNIX_EPOCH.elapsed()?.as_micros();
-        let seed = wanted(SEED, moment as u64 % 1_000_000)?;
-        println!("{test}: {SEED}={seed}");
-        Ok(Self(seed))
+    /// Starts from the seed of this test run.
+    pub(crate) fn seeded() -> Self {
+        Self(tier::seed())
     }
 
     pub(crate) fn draw(&mut self) -> u64 {
@@ -55,6 +40,15 @@ impl Chance {
 
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         (self.draw() % bound as u64) as usize
+    }
+
+    /// Chooses one of `count` victims for fault number `round`: first each of them in turn, then at random.
+    pub(crate) fn victim(&mut self, round: usize, count: usize) -> usize {
+        if round < count {
+            round
+        } else {
+            self.below(count)
+        }
     }
 
     pub(crate) fn between(&mut self, least: Duration, most: Duration) -> Duration {

@@ -21,6 +21,7 @@ use quorate_rpc::{Client, Options, Password};
 use quorate_testkit::folder;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{Postgres, PostgresOptions};
+use quorate_testkit::test_dir::TestDir;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -34,16 +35,19 @@ use super::{PATIENCE, POLL};
 pub(crate) const USER: &str = "tester";
 /// The name of the notary that has workers.
 pub(crate) const SERVICE: &str = "O=Notary Service, L=Zurich, C=CH";
-/// How long one HTTP request may take.
-const HTTP_PATIENCE: Duration = Duration::from_secs(2);
 /// Largest answer that is read over HTTP, in bytes.
 const MAX_HTTP_BYTES: u64 = 1024 * 1024;
 
-/// The lease's intervals in these tests.
+/// How often the holder renews its lease.
 pub(crate) const UPDATE: Duration = Duration::from_millis(500);
+/// When a short lease expires. A holder that cannot renew it for about two seconds steps down.
 pub(crate) const WAIT: Duration = Duration::from_secs(3);
+/// When any other lease expires: later than every timeout of a test, so that a takeover always has another cause.
+pub(crate) const LONG_WAIT: Duration = Duration::from_secs(120);
 /// How long after the interval a takeover must be over.
 pub(crate) const TAKEOVER: Duration = Duration::from_secs(10);
+/// The same bound on a machine that is otherwise idle.
+pub(crate) const PROMPT_TAKEOVER: Duration = Duration::from_secs(4);
 
 /// Where the nodes keep what is durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +90,7 @@ impl NodePlan {
             organisation,
             notary: organisation == "Notary",
             machines: machines.to_vec(),
-            intervals: (UPDATE, WAIT),
+            intervals: (UPDATE, LONG_WAIT),
             database_gate: false,
             peer_gate: false,
             worker: false,
@@ -105,6 +109,14 @@ impl NodePlan {
 
     pub(crate) fn with(self, more: &'static str) -> Self {
         Self { more, ..self }
+    }
+
+    /// For tests in which a lease must expire.
+    pub(crate) fn with_short_lease(self) -> Self {
+        Self {
+            intervals: (UPDATE, WAIT),
+            ..self
+        }
     }
 
     pub(crate) fn with_database_gate(self) -> Self {
@@ -131,14 +143,13 @@ pub(crate) struct Network {
     pub(crate) postgres: Option<Arc<Postgres>>,
     /// The database that the workers of the notary share, if it has workers.
     pub(crate) notary_log: Option<DatabasePlace>,
-    program: PathBuf,
-    directory: Option<tempfile::TempDir>,
+    directory: TestDir,
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        if let Some(directory) = self.directory.take() {
-            println!("the remains are in {}", directory.keep().display());
+        if let Some(postgres) = &self.postgres {
+            let _ = fs::write(self.path().join("postgres.log"), postgres.log());
         }
     }
 }
@@ -146,10 +157,7 @@ impl Drop for Network {
 impl Network {
     /// Makes everything that the processes need to start; starts none of them.
     pub(crate) async fn make(engine: Engine, nodes: &[NodePlan]) -> Result<Self> {
-        let directory = tempfile::Builder::new()
-            .prefix("quorate-faults-")
-            .tempdir()
-            .context("making a temporary directory")?;
+        let directory = TestDir::new()?;
         let postgres = match engine {
             Engine::Sqlite => None,
             Engine::Postgres => {
@@ -161,25 +169,18 @@ impl Network {
                 Some(Arc::new(Postgres::start(&options)?))
             }
         };
-        // A name of its own: a build meanwhile must not change what is under test.
-        let program = directory.path().join("quorate");
-        let built = Path::new(env!("CARGO_BIN_EXE_quorate"));
-        if fs::hard_link(built, &program).is_err() {
-            fs::copy(built, &program)?;
-        }
         let mut network = Self {
             machines: Vec::new(),
             peer_gates: BTreeMap::new(),
             postgres,
             notary_log: None,
-            program,
-            directory: Some(directory),
+            directory,
         };
         for node in nodes {
             network.plan(node).await?;
         }
         let path = network.path().to_owned();
-        let mut bootstrap = quorate(&network.program);
+        let mut bootstrap = quorate();
         run(bootstrap.args(["network", "bootstrap", "--dir"]).arg(&path))?;
         for machine in &network.machines {
             let first = path.join(machine.organisation);
@@ -259,7 +260,6 @@ impl Network {
                 ports,
                 directory,
                 configuration,
-                program: self.program.clone(),
                 database: database.clone(),
                 database_gate,
                 clock: None,
@@ -288,16 +288,8 @@ impl Network {
         })
     }
 
-    /// The program under test.
-    pub(crate) fn quorate(&self) -> Command {
-        quorate(&self.program)
-    }
-
     pub(crate) fn path(&self) -> &Path {
-        self.directory
-            .as_ref()
-            .expect("the directory is there until the end")
-            .path()
+        self.directory.path()
     }
 
     /// A machine by its label, such as `PartyB/2`; the first one of a node by the organisation alone.
@@ -335,12 +327,23 @@ impl Network {
         Ok(())
     }
 
+    fn rpc_addresses(&self, organisation: &str) -> Vec<String> {
+        let address = |machine: &Machine| format!("127.0.0.1:{}", machine.ports.rpc);
+        self.of(organisation).map(address).collect()
+    }
+
     /// A client with the addresses of all machines of a node.
     pub(crate) fn client(&self, organisation: &str) -> Result<Client> {
-        let addresses = self
-            .of(organisation)
-            .map(|machine| format!("127.0.0.1:{}", machine.ports.rpc));
-        client_of(addresses)
+        client_of(self.rpc_addresses(organisation))
+    }
+
+    /// Like [`Self::client`], but gives up on an unresponsive machine within a second.
+    pub(crate) fn client_with_short_timeouts(&self, organisation: &str) -> Result<Client> {
+        let mut options = client_options(self.rpc_addresses(organisation));
+        options.connect_timeout = Duration::from_millis(500);
+        options.keep_alive_interval = Duration::from_millis(500);
+        options.keep_alive_timeout = Duration::from_millis(500);
+        Ok(Client::new(options)?)
     }
 
     /// Stops every process in an orderly way.
@@ -357,22 +360,21 @@ impl Network {
         Ok(())
     }
 
-    /// Stops every process and takes the files away: call it when all is well.
+    /// Stops every process in an orderly way, at the end of a test.
     pub(crate) async fn finish(mut self) -> Result<()> {
-        self.stop().await?;
-        self.directory.take();
-        Ok(())
+        self.stop().await
     }
 }
 
-/// A client that finds out soon when a machine is silent.
-pub(crate) fn client_of(addresses: impl IntoIterator<Item = String>) -> Result<Client> {
+fn client_options(addresses: impl IntoIterator<Item = String>) -> Options {
     let mut options = Options::new(addresses, USER, Password::new(USER));
-    options.connect_timeout = Duration::from_millis(500);
-    options.keep_alive_interval = Duration::from_millis(500);
-    options.keep_alive_timeout = Duration::from_millis(500);
     options.backoff_max = Duration::from_millis(200);
-    Ok(Client::new(options)?)
+    options
+}
+
+/// A client with the default timeouts, which keeps its connection on a busy machine.
+pub(crate) fn client_of(addresses: impl IntoIterator<Item = String>) -> Result<Client> {
+    Ok(Client::new(client_options(addresses))?)
 }
 
 /// Where one machine listens, on 127.0.0.1.
@@ -469,8 +471,8 @@ database {{ runMigration = true }}
 }
 
 /// The program under test, without variables that it would take for configuration.
-fn quorate(program: &Path) -> Command {
-    let mut command = Command::new(program);
+pub(crate) fn quorate() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("QUORATE_") {
             command.env_remove(name);
@@ -505,7 +507,6 @@ pub(crate) struct Machine {
     pub(crate) ports: Ports,
     pub(crate) directory: PathBuf,
     pub(crate) configuration: String,
-    program: PathBuf,
     pub(crate) database: DatabasePlace,
     pub(crate) database_gate: Option<Gate>,
     /// By how much this machine's clock is ahead (`+1h`) or behind (`-1h`), as libfaketime writes it.
@@ -529,7 +530,7 @@ impl Machine {
 
     /// `quorate node` in this machine's directory.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = quorate(&self.program);
+        let mut command = quorate();
         command
             .arg("node")
             .arg("--base-directory")
@@ -543,7 +544,7 @@ impl Machine {
 
     /// Runs a command about this machine's directory, which comes last; what it printed.
     pub(crate) fn run(&self, arguments: &[&str]) -> Result<String> {
-        run(quorate(&self.program).args(arguments).arg(&self.directory))
+        run(quorate().args(arguments).arg(&self.directory))
     }
 
     /// Starts the process; does nothing if it runs.
@@ -711,7 +712,7 @@ pub(crate) async fn get(port: u16, page: &str) -> Result<(u16, String)> {
         let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
         Ok((status.context("the answer is not HTTP")?, body.to_owned()))
     };
-    timeout(HTTP_PATIENCE, exchange)
+    timeout(PATIENCE, exchange)
         .await
         .with_context(|| format!("{page} did not answer"))?
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use quorate_cash::{Issue, Paid, Payment};
 use quorate_flow::Flow;
 use quorate_identity::X500Name;
@@ -22,9 +22,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 const PATIENCE: Duration = Duration::from_secs(90);
 /// Pause before a node that did not answer is asked again.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Payments of one client that are under way at a time: a node that comes back under a load that has grown while it was
-/// away may be gone before it has taken it up.
-const UNDER_WAY: usize = 30;
 /// Issues under way at a time.
 const ISSUES: usize = 8;
 
@@ -178,9 +175,10 @@ impl Drop for Load {
 }
 
 impl Load {
-    /// Begins a payment every `pause`, while fewer than [`UNDER_WAY`] have not ended.
-    pub(crate) fn at_rate(payer: Payer, pause: Duration) -> Self {
-        Self::new(payer, UNDER_WAY, pause, u64::MAX)
+    /// Begins a payment every `pause`, while fewer than `under_way` have not ended. Without that limit, a backlog would
+    /// build up during a fault and overload the node afterwards.
+    pub(crate) fn at_rate(payer: Payer, under_way: usize, pause: Duration) -> Self {
+        Self::new(payer, under_way, pause, u64::MAX)
     }
 
     /// Keeps so many payments under way until `total` have been made.
@@ -230,6 +228,21 @@ impl Load {
     /// How many payments have ended well until now.
     pub(crate) fn count(&self) -> u64 {
         self.settled.load(Ordering::Relaxed)
+    }
+
+    /// Waits until `more` further payments have settled.
+    pub(crate) async fn progress(&self, more: u64) -> Result<()> {
+        let from = self.count();
+        let waited = super::until("payments", super::PATIENCE, async || {
+            ensure!(!self.is_over(), "the load has ended early");
+            let made = self.count() - from;
+            Ok(if made >= more {
+                Ok(())
+            } else {
+                Err(format!("{made} of {more} payments were settled"))
+            })
+        });
+        waited.await.map(drop)
     }
 
     /// Whether all payments have been made, or one has been lost.
