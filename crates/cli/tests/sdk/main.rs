@@ -3,11 +3,13 @@
 //!
 //! The scripts in `tests/sdk/` do what applications and tools do, and tell what they saw; here it is judged. They verify
 //! the chain with Node's cryptography, so that no code of ours vouches for code of ours.
+//!
+//! The tests that need Node.js are in the full tier. The default tier has the openssl test and `newcomer`, which runs the
+//! commands of the guide's first page.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
-    clippy::print_stderr,
     reason = "all of this is tests, their helpers included"
 )]
 
@@ -54,6 +56,7 @@ fn joined(orderer: &Orderer) {
 }
 
 #[test]
+#[ignore = "full tier: needs Node.js and packages from the npm registry"]
 fn node_joins_a_channel_as_osnadmin_does() {
     let orderer = Orderer::start(false);
     let seen = run("participation", &orderer, COUNT);
@@ -173,16 +176,19 @@ fn transactions_are_ordered(mutual: bool) {
 }
 
 #[test]
+#[ignore = "full tier: needs Node.js and packages from the npm registry"]
 fn fabric_common_sends_transactions_and_hears_of_their_blocks() {
     transactions_are_ordered(false);
 }
 
 #[test]
+#[ignore = "full tier: needs Node.js and packages from the npm registry"]
 fn fabric_common_does_so_over_mutual_tls() {
     transactions_are_ordered(true);
 }
 
 #[test]
+#[ignore = "full tier: needs Node.js and packages from the npm registry"]
 fn streams_stay_open_seek_and_refuse_as_clients_expect() {
     let orderer = Orderer::start(false);
     joined(&orderer);
@@ -265,6 +271,7 @@ fn streams_stay_open_seek_and_refuse_as_clients_expect() {
 }
 
 #[test]
+#[ignore = "full tier: needs Node.js and packages from the npm registry"]
 fn the_configuration_is_read_and_changed() {
     let orderer = Orderer::start(false);
     joined(&orderer);
@@ -299,6 +306,7 @@ fn the_configuration_is_read_and_changed() {
 }
 
 #[test]
+#[ignore = "full tier: needs Node.js and packages from the npm registry"]
 fn without_its_client_certificate_nobody_is_served() {
     let orderer = Orderer::start(true);
     joined(&orderer);

@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
+use std::process::{Command, Stdio};
 
 use quorate_testkit::ports::free_port;
-
-use crate::node::within;
+use quorate_testkit::test_dir::{TestDir, create_log};
 
 /// `timeout` ends the shell and all nodes that it has started, whatever happened.
 const PATIENCE_SECONDS: &str = "120";
@@ -42,16 +40,25 @@ fn commands() -> String {
 
 #[test]
 fn the_first_page_of_the_guide_works_as_it_stands() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = TestDir::new().unwrap();
     let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().unwrap();
     let path = format!("{}:{}", program.display(), std::env::var("PATH").unwrap());
     let script = format!("set -eu\ntrap 'kill $(jobs -p); wait' EXIT\n{}", commands());
-    let mut shell = Command::new("timeout");
-    shell
+    let log = folder.path().join("shell.log");
+    let output = create_log(&log).unwrap();
+    let status = Command::new("timeout")
         .args([PATIENCE_SECONDS, "bash", "-c", &script])
         .env("PATH", path)
-        .current_dir(folder.path());
-    let said = within(Duration::from_secs(150), &mut shell);
+        // A node would read it as a configuration override.
+        .env_remove("QUORATE_SDK_MODULES")
+        .current_dir(folder.path())
+        .stdin(Stdio::null())
+        .stdout(output.try_clone().unwrap())
+        .stderr(output)
+        .status()
+        .unwrap();
+    let said = fs::read_to_string(log).unwrap();
+    assert!(status.success(), "{status}: {said}");
     for seen in [
         "amount: \"30.25 GBP\"",
         "\"reattached\":false",

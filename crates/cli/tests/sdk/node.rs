@@ -90,7 +90,7 @@ fn packages() -> &'static Path {
 }
 
 /// The output of a program that must end well, and in time.
-pub(crate) fn within(patience: Duration, command: &mut Command) -> String {
+fn within(patience: Duration, command: &mut Command) -> String {
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_testkit::ports::free_port;
-use tempfile::TempDir;
+use quorate_testkit::test_dir::TestDir;
 
 /// Within this time an orderer listens.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -25,7 +25,7 @@ pub(crate) fn fixture(path: &str) -> PathBuf {
 /// A running orderer0 without channels; killed when dropped.
 pub(crate) struct Orderer {
     child: Child,
-    directory: TempDir,
+    directory: TestDir,
     port: u16,
     admin: u16,
     /// Whether its clients must have certificates.
@@ -34,7 +34,7 @@ pub(crate) struct Orderer {
 
 impl Orderer {
     pub(crate) fn start(mutual: bool) -> Self {
-        let directory = tempfile::tempdir().expect("a directory for the orderer");
+        let directory = TestDir::new().expect("a directory for the orderer");
         let (port, admin, operations) = (free_port(), free_port(), free_port());
         let own =
             fixture("crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test");
@@ -119,9 +119,6 @@ ChannelParticipation: {{Enabled: true}}
 
 impl Drop for Orderer {
     fn drop(&mut self) {
-        if thread::panicking() {
-            eprintln!("the orderer's log:\n{}", self.log());
-        }
         // Fails only if it has ended already.
         let _ = self.child.kill();
         let _ = self.child.wait();

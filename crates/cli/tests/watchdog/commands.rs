@@ -53,8 +53,8 @@ fn what_users_asked_for_is_read_out_while_the_node_runs() {
          enterpriseConfiguration.auditService.eventsToRecord = RPC",
     );
     let directory = base.path().display().to_string();
-    let _node = Process::start(&["node", "-b", directory.as_str()], &[]);
-    until("the node works", || (base.health().0 == 0).then_some(()));
+    let mut node = Process::start(&["node", "-b", directory.as_str()], &[]);
+    node.wait_until_started();
     let address = base.rpc_address();
     let mut shell = Process::start(
         &["shell", "-a", &address, "-u", "ops", "run currentNodeTime"],
@@ -195,9 +195,8 @@ fn an_administrator_migrates_and_the_node_works_with_fewer_rights() {
     assert_eq!(code, 0, "{said}");
 
     let directory = base.path().display().to_string();
-    let node = Process::start(&["node", "-b", directory.as_str()], &[]);
-    until("the node works", || {
-        assert!(!node.output().contains("errorCode="), "{}", node.output());
-        (base.health().0 == 0).then_some(())
-    });
+    let mut node = Process::start(&["node", "-b", directory.as_str()], &[]);
+    node.wait_until_started();
+    let (code, line) = base.health();
+    assert_eq!(code, 0, "{line}");
 }

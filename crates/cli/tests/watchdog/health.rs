@@ -65,7 +65,7 @@ fn each_condition_has_its_code() {
             "QUORATE CRITICAL - Solo: the self-check failed: why\n",
         ),
     ] {
-        let base = BaseDirectory::new("");
+        let base = BaseDirectory::without_keys("");
         answering(&base, Some(answer));
         assert_eq!(base.health(), (code, line.to_owned()));
     }
@@ -73,7 +73,7 @@ fn each_condition_has_its_code() {
 
 #[test]
 fn who_does_not_answer_is_critical() {
-    let base = BaseDirectory::new("");
+    let base = BaseDirectory::without_keys("");
     let (code, line) = base.health();
     assert_eq!(code, 2);
     assert!(
@@ -86,7 +86,7 @@ fn who_does_not_answer_is_critical() {
     assert_eq!(code, 2);
     assert!(line.contains("does not answer within"), "{line}");
 
-    let garbled = BaseDirectory::new("");
+    let garbled = BaseDirectory::without_keys("");
     answering(&garbled, Some("what?"));
     assert_eq!(garbled.health().0, 2);
 }
@@ -94,7 +94,7 @@ fn who_does_not_answer_is_critical() {
 #[test]
 fn the_node_is_asked_without_its_secrets() {
     // Monitoring has none of the variables that the node was started with.
-    let base = BaseDirectory::new("keyStorePassword = ${KEY_STORE_PASSWORD}");
+    let base = BaseDirectory::without_keys("keyStorePassword = ${KEY_STORE_PASSWORD}");
     let (code, line) = base.health();
     assert_eq!(code, 2, "{line}");
     assert!(line.contains("no node answers at "), "{line}");

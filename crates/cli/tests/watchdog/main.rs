@@ -1,5 +1,8 @@
 //! Nodes as processes of their own, and who looks after them: `quorate watchdog`, `quorate node
 //! health`, systemd, and operators with their commands.
+//!
+//! All tests are in the default tier. They wait for conditions and can run concurrently with other tests. The output of
+//! every process that they start with `Process` is saved as a log.
 
 #![allow(clippy::panic)]
 
@@ -52,7 +55,9 @@ fn started(watchdog: &Process) -> Vec<i32> {
     let ids = output
         .lines()
         .filter_map(|line| line.rsplit_once(" as process "));
-    ids.map(|(_, id)| id.parse().expect("a process id"))
+    // The child writes to the same file, possibly before the watchdog has ended its line.
+    ids.filter_map(|(_, rest)| rest.split(|c: char| !c.is_ascii_digit()).next())
+        .map(|id| id.parse().expect("a process id"))
         .collect()
 }
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use quorate_testkit::folder;
 use quorate_testkit::ports::free_port;
-use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-use tempfile::TempDir;
+use quorate_testkit::test_dir::TestDir;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, test_kill_process, waitpid};
 
 use crate::PATIENCE;
 
@@ -26,7 +26,7 @@ pub(crate) fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> 
             return value;
         }
         assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
-        thread::sleep(Duration::from_millis(20));
+        thread::sleep(Duration::from_millis(50));
     }
 }
 
@@ -46,13 +46,13 @@ pub(crate) fn runs(id: i32) -> bool {
 pub(crate) struct Process {
     child: Child,
     output: PathBuf,
-    _directory: TempDir,
+    _directory: TestDir,
 }
 
 impl Process {
     pub(crate) fn start(arguments: &[impl AsRef<str>], environment: &[(&str, String)]) -> Self {
-        let directory = tempfile::tempdir().expect("a directory for the output");
-        let output = directory.path().join("output");
+        let directory = TestDir::new().expect("a directory for the output");
+        let output = directory.path().join("output.log");
         let file = File::create(&output).expect("a file for the output");
         let child = Command::new(binary())
             .args(arguments.iter().map(AsRef::as_ref))
@@ -79,6 +79,29 @@ impl Process {
 
     pub(crate) fn signal(&self, signal: Signal) {
         send(self.id(), signal);
+    }
+
+    /// Sends SIGSTOP and waits until all threads have stopped.
+    pub(crate) fn suspend(&self) {
+        self.signal(Signal::STOP);
+        waitpid(Some(pid(self.id())), WaitOptions::UNTRACED)
+            .expect("our process can be waited for");
+    }
+
+    /// Waits until this node has started.
+    pub(crate) fn wait_until_started(&mut self) {
+        until("the node has started", || {
+            let status = self
+                .child
+                .try_wait()
+                .expect("our process can be waited for");
+            let output = self.output();
+            assert!(
+                status.is_none() && !output.contains("errorCode="),
+                "{output}"
+            );
+            output.contains("started up and registered").then_some(())
+        });
     }
 
     /// Waits for the end.
@@ -115,13 +138,13 @@ impl Drop for Process {
 /// The directory of a node that is a network by itself.
 pub(crate) struct BaseDirectory {
     path: PathBuf,
-    _root: TempDir,
+    _root: TestDir,
 }
 
 impl BaseDirectory {
     /// A new node; `more` is added to its configuration.
     pub(crate) fn new(more: &str) -> Self {
-        let root = tempfile::tempdir().expect("a directory");
+        let root = TestDir::new().expect("a directory");
         let directory = root.path().canonicalize().expect("the directory's path");
         fs::write(directory.join("Solo_node.conf"), configuration(""))
             .expect("the configuration is written");
@@ -137,10 +160,19 @@ impl BaseDirectory {
         Self { path, _root: root }
     }
 
+    /// A directory with only a configuration, for tests that start no node.
+    pub(crate) fn without_keys(more: &str) -> Self {
+        let root = TestDir::new().expect("a directory");
+        let path = root.path().canonicalize().expect("the directory's path");
+        fs::write(path.join("node.conf"), configuration(more))
+            .expect("the configuration is written");
+        Self { path, _root: root }
+    }
+
     /// The same node on what stands for another machine: the files that the guide says to copy,
     /// ports of its own, and the same database.
     pub(crate) fn second(&self, more: &str) -> Self {
-        let root = tempfile::tempdir().expect("a directory");
+        let root = TestDir::new().expect("a directory");
         let path = root.path().canonicalize().expect("the directory's path");
         let parameters = "network-parameters";
         fs::copy(self.path.join(parameters), path.join(parameters)).expect("the file is copied");

@@ -11,6 +11,9 @@ use tempfile::TempDir;
 use crate::PATIENCE;
 use crate::processes::{BaseDirectory, Process};
 
+/// systemd's watchdog interval. The node sends three heartbeats per interval.
+const WATCHDOG: Duration = Duration::from_millis(900);
+
 /// The end that systemd has.
 struct Manager {
     socket: UnixDatagram,
@@ -33,10 +36,10 @@ impl Manager {
         }
     }
 
-    fn environment(&self, watchdog: Duration) -> Vec<(&'static str, String)> {
+    fn environment(&self) -> Vec<(&'static str, String)> {
         vec![
             ("NOTIFY_SOCKET", self.path.display().to_string()),
-            ("WATCHDOG_USEC", watchdog.as_micros().to_string()),
+            ("WATCHDOG_USEC", WATCHDOG.as_micros().to_string()),
         ]
     }
 
@@ -73,7 +76,7 @@ fn systemd_is_told_of_ready_role_life_and_stop() {
     let manager = Manager::new();
     let mut node = Process::start(
         &["node", "-b", &base.path().display().to_string()],
-        &manager.environment(Duration::from_secs(3)),
+        &manager.environment(),
     );
     let ready = manager.wait_for("READY=1");
     assert!(
@@ -84,10 +87,10 @@ fn systemd_is_told_of_ready_role_life_and_stop() {
         manager.wait_for("WATCHDOG=1");
     }
     // A process that does not run gives no sign of life; nor does anybody on its behalf.
-    node.signal(Signal::STOP);
+    node.suspend();
     while manager.receive().is_some() {}
     let silence = Instant::now();
-    while silence.elapsed() < Duration::from_secs(3) {
+    while silence.elapsed() < WATCHDOG {
         assert_eq!(manager.receive(), None);
     }
     node.signal(Signal::CONT);
@@ -109,7 +112,7 @@ fn a_standby_is_ready_for_systemd() {
     let start = |base: &BaseDirectory, manager: &Manager| {
         let directory = base.path().display().to_string();
         let arguments = ["node", "-b", directory.as_str()];
-        Process::start(&arguments, &manager.environment(Duration::from_secs(3)))
+        Process::start(&arguments, &manager.environment())
     };
     let mut active = start(&hot, &first);
     first.wait_for("READY=1");
@@ -147,10 +150,7 @@ fn a_standby_that_cannot_use_its_database_is_ready_for_systemd() {
     server.psql("full", fill).unwrap();
 
     let manager = Manager::new();
-    let mut node = Process::start(
-        &["node", "-b", directory.as_str()],
-        &manager.environment(Duration::from_secs(3)),
-    );
+    let mut node = Process::start(&["node", "-b", directory.as_str()], &manager.environment());
     let ready = manager.wait_for("READY=1");
     assert!(status(&ready).starts_with("cannot serve: "), "{ready:?}");
     manager.wait_for("WATCHDOG=1");

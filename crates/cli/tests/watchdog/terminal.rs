@@ -14,7 +14,7 @@ const WHERE: (&[u8], &[u8]) = (b"\x1b[6n", b"\x1b[1;1R");
 fn a_shell_ends_with_its_terminal_and_what_was_typed_is_remembered() {
     let base =
         BaseDirectory::new("rpcUsers = [{ user = ops, password = secret, permissions = [ALL] }]");
-    let node = Process::start(
+    let mut node = Process::start(
         &[
             "node",
             "--base-directory",
@@ -22,7 +22,7 @@ fn a_shell_ends_with_its_terminal_and_what_was_typed_is_remembered() {
         ],
         &[],
     );
-    until("the node works", || (base.health().0 == 0).then_some(()));
+    node.wait_until_started();
     let address = base.rpc_address();
 
     let history = base.path().join("typed");
