@@ -1,7 +1,7 @@
 """An AMQP 1.0 peer built on Qpid Proton, an implementation that has nothing in common with ours.
 
 send HOST PORT SNI ADDRESS SENDER RECIPIENT COUNT   sends COUNT messages, the last of them large, and waits for answers
-receive CREDIT COUNT                                listens, prints its port, accepts COUNT messages with little credit
+receive PORT CREDIT COUNT                           listens, accepts COUNT messages with little credit
 The working directory holds own.pem, own.key and root.pem. Prints one line per result.
 """
 import sys
@@ -63,18 +63,14 @@ class Send(MessagingHandler):
 
 
 class Receive(MessagingHandler):
-    def __init__(self, credit, count):
+    def __init__(self, port, credit, count):
         super().__init__(prefetch=int(credit))
-        self.count, self.received = int(count), 0
+        self.port, self.count, self.received = port, int(count), 0
 
     def on_start(self, event):
-        import socket
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = probe.getsockname()[1]
         event.container.ssl.server = domain(SSLDomain.MODE_SERVER)
-        self.acceptor = event.container.listen(f"amqps://127.0.0.1:{port}")
-        print("port", port, flush=True)
+        self.acceptor = event.container.listen(f"amqps://127.0.0.1:{self.port}")
+        print("listening", flush=True)
 
     def on_message(self, event):
         self.received += 1

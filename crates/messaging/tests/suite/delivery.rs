@@ -2,11 +2,13 @@
 
 use crate::support;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::support::{PATIENCE, Party, Relay, name, retry_rarely, until};
-use quorate_messaging::{BridgeState, Change, Direction, Refusal};
+use crate::support::{PATIENCE, Party, Relay, name, no_connect_timeout, retry_rarely, until};
+use quorate_messaging::{BridgeState, Change, DEFAULT_SILENCE_TIMEOUT, Direction, Refusal};
+use quorate_testkit::paused::pace_clock;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, timeout};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_arrive_in_order_both_ways_and_are_settled_once() {
@@ -84,8 +86,9 @@ async fn large_and_empty_messages_keep_their_bytes_and_order() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_killed_receiver_is_found_again_within_moments_and_nothing_is_lost() {
+    pace_clock();
     let (a, mut b) = (
         Party::start_with("PartyA", |options| {
             options.retry_min = Duration::from_secs(1)
@@ -281,11 +284,10 @@ async fn a_message_too_large_for_the_receiver_harms_only_its_own_queue() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_addresses_are_passed_over() {
-    let (a, mut b) = (Party::start("PartyA"), Party::start("PartyB"));
-    let closed = {
-        let listener = TcpListener::bind(support::localhost()).await.unwrap();
-        listener.local_addr().unwrap()
-    };
+    // A retry delay between two addresses would outlast the test.
+    let a = Party::start_with("PartyA", retry_rarely);
+    let mut b = Party::start("PartyB");
+    let closed = support::free_address();
     // A load balancer without a server behind it: accepts and hangs up.
     let empty = TcpListener::bind(support::localhost()).await.unwrap();
     let hangs_up = empty.local_addr().unwrap();
@@ -295,20 +297,14 @@ async fn dead_addresses_are_passed_over() {
         }
     });
     a.knows_at(&b.name, &[closed, hangs_up, b.address]);
-    let began = Instant::now();
     a.send_many(&b.name, 10);
     a.settled(&b.name).await;
-    assert!(
-        began.elapsed() < a.options.retry_min * 20,
-        "no pause between addresses: {:?}",
-        began.elapsed()
-    );
     // The peer comes back elsewhere, and the bridge is told.
     b.kill().await;
     a.send_many(&b.name, 10);
     a.until_bridge(&b.name, "waiting", |state| state == BridgeState::Waiting)
         .await;
-    b.address = support::localhost();
+    b.address = support::free_address();
     b.restart();
     a.knows_at(&b.name, &[b.handle.address()]);
     a.settled(&b.name).await;
@@ -319,7 +315,8 @@ async fn dead_addresses_are_passed_over() {
 /// A machine that has lost its power, or whose process is stopped: nothing refuses, nothing answers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn addresses_that_hang_do_not_keep_the_others_waiting() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
+    let a = Party::start_with("PartyA", no_connect_timeout);
+    let b = Party::start("PartyB");
     let mut silent = Vec::new();
     for _ in 0..2 {
         silent.push(TcpListener::bind(support::localhost()).await.unwrap());
@@ -327,14 +324,8 @@ async fn addresses_that_hang_do_not_keep_the_others_waiting() {
     let hanging = silent.iter().map(|tcp| tcp.local_addr().unwrap());
     let addresses: Vec<_> = hanging.chain([b.address]).collect();
     a.knows_at(&b.name, &addresses);
-    let began = Instant::now();
     a.send_many(&b.name, 10);
     a.settled(&b.name).await;
-    assert!(
-        began.elapsed() < a.options.connect_timeout,
-        "as long as one attempt may take, and there are two that hang: {:?}",
-        began.elapsed()
-    );
     a.until_bridge(&b.name, "connected", |state| {
         state == BridgeState::Connected(b.address.into())
     })
@@ -388,8 +379,10 @@ async fn a_peer_that_returns_and_is_lost_at_once_is_dialled_at_once_when_it_retu
 /// The machine without power hangs, and its standby refuses until it has taken over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_returns_elsewhere_is_not_kept_waiting_by_the_address_that_hangs() {
-    let never = |options: &mut quorate_messaging::Options| options.connect_timeout = 100 * PATIENCE;
-    let (a, mut b) = (Party::start_with("PartyA", never), Party::start("PartyB"));
+    let (a, mut b) = (
+        Party::start_with("PartyA", no_connect_timeout),
+        Party::start("PartyB"),
+    );
     b.kill().await;
     let silent = TcpListener::bind(support::localhost()).await.unwrap();
     a.knows_at(&b.name, &[silent.local_addr().unwrap(), b.address]);
@@ -407,8 +400,10 @@ async fn a_peer_that_returns_elsewhere_is_not_kept_waiting_by_the_address_that_h
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_returns_at_a_new_address_is_not_looked_for_at_the_old_ones() {
-    let never = |options: &mut quorate_messaging::Options| options.connect_timeout = 100 * PATIENCE;
-    let (a, b) = (Party::start_with("PartyA", never), Party::start("PartyB"));
+    let (a, b) = (
+        Party::start_with("PartyA", no_connect_timeout),
+        Party::start("PartyB"),
+    );
     let silent = TcpListener::bind(support::localhost()).await.unwrap();
     a.knows_at(
         &b.name,
@@ -438,27 +433,31 @@ async fn a_peer_without_address_is_waited_for() {
     assert_eq!(a.handle.status().peers.len(), 1);
 }
 
+// Needs the real clock: the AMQP library busy-polls while its close frame is unanswered, so a paused clock would never advance.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_peer_is_given_up_also_in_the_middle_of_a_large_message() {
     let quick =
         |options: &mut quorate_messaging::Options| options.silence_timeout = Duration::from_secs(1);
-    let (a, b) = (
-        Party::start_with("PartyA", quick),
-        Party::start_with("PartyB", quick),
-    );
     for size in [10, 8 << 20] {
+        // New parties, because an existing connection would bypass the relay.
+        let (a, b) = (
+            Party::start_with("PartyA", quick),
+            Party::start_with("PartyB", quick),
+        );
         let relay = Relay::start(b.address).await;
         a.knows_at(&b.name, &[relay.address]);
         a.send(&b.name, vec![1]);
         a.settled(&b.name).await;
+        let mut events = a.handle.events();
         relay.fall_silent();
         a.send(&b.name, vec![0; size]);
-        let began = Instant::now();
         // Everything through the relay is dead; the peer can be reached directly.
         a.knows_at(&b.name, &[b.address]);
+        // The configured timeout ends the connection, long before the default one would.
+        let event = timeout(DEFAULT_SILENCE_TIMEOUT * 3 / 4, events.recv()).await;
+        let change = event.expect("the connection is closed").unwrap().change;
+        assert!(matches!(change, Change::Disconnected(_)), "{change:?}");
         a.settled(&b.name).await;
-        let took = began.elapsed();
-        assert!(took < Duration::from_secs(5), "{took:?}");
         until("the receiver has given the dead connection up", || async {
             b.handle.status().inbound_connections == 1
         })
@@ -466,8 +465,9 @@ async fn a_silent_peer_is_given_up_also_in_the_middle_of_a_large_message() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn signs_of_life_keep_an_idle_connection_open() {
+    pace_clock();
     let quick =
         |options: &mut quorate_messaging::Options| options.silence_timeout = Duration::from_secs(1);
     let (a, b) = (
@@ -487,8 +487,9 @@ async fn signs_of_life_keep_an_idle_connection_open() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_idle_bridge_hangs_up_and_comes_back() {
+    pace_clock();
     let quick = |options: &mut quorate_messaging::Options| {
         options.silence_timeout = Duration::from_secs(1);
         options.idle_close = Duration::from_millis(300);
@@ -586,9 +587,11 @@ async fn stopping_cuts_off_what_does_not_finish() {
     assert_eq!(report.cut_off, [format!("messaging/bridge to {}", b.name)]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn many_peers_that_are_down_do_not_slow_down_one_that_is_up() {
-    let (a, mut b) = (Party::start("PartyA"), Party::start("PartyB"));
+    pace_clock();
+    let a = Party::start_with("PartyA", no_connect_timeout);
+    let mut b = Party::start("PartyB");
     let dark = TcpListener::bind(support::localhost()).await.unwrap();
     for index in 0..50 {
         let gone = name(&format!("Gone{index}"));

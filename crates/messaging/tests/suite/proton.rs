@@ -4,10 +4,11 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use crate::support::{PATIENCE, Party, keys, name};
+use crate::support::{PATIENCE, Party, free_address, keys, name};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_identity::NodeKeys;
+use quorate_testkit::test_dir::{TestDir, create_log};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
@@ -51,8 +52,9 @@ fn peer(folder: &Path, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdou
         .args(arguments)
         .current_dir(folder)
         .stdout(Stdio::piped())
+        .stderr(create_log(&folder.join("proton.log")).unwrap())
         .kill_on_drop(true);
-    let mut child = command.spawn().unwrap();
+    let mut child = command.spawn().expect("Python can be started");
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
     (child, lines)
 }
@@ -66,9 +68,10 @@ async fn line(lines: &mut Lines<BufReader<ChildStdout>>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: needs Qpid Proton"]
 async fn proton_can_send_to_us() {
     let (folder, receiver, own) = (
-        tempfile::tempdir().unwrap(),
+        TestDir::new().unwrap(),
         Party::start("Receiver"),
         name("Proton"),
     );
@@ -98,17 +101,19 @@ async fn proton_can_send_to_us() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: needs Qpid Proton"]
 async fn we_can_send_to_proton_also_when_it_gives_little_credit() {
     let (folder, sender, own) = (
-        tempfile::tempdir().unwrap(),
+        TestDir::new().unwrap(),
         Party::start("Sender"),
         name("Proton"),
     );
     write_keys(folder.path(), &keys(&own));
-    let (_child, mut lines) = peer(folder.path(), &["receive", "10", "1000"]);
-    let port = line(&mut lines).await;
-    let port: u16 = port.strip_prefix("port ").unwrap().parse().unwrap();
-    sender.knows_at(&own, &[([127, 0, 0, 1], port).into()]);
+    let address = free_address();
+    let port = address.port().to_string();
+    let (_child, mut lines) = peer(folder.path(), &["receive", &port, "10", "1000"]);
+    assert_eq!(line(&mut lines).await, "listening");
+    sender.knows_at(&own, &[address]);
     for _ in 0..999 {
         sender.queue.put(&own, vec![7; 100]);
     }

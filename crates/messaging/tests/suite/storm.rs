@@ -3,17 +3,18 @@
 //! After each burst the faults are over, and nothing is sent until everything has arrived: the next message would take
 //! one along that was forgotten.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
 use quorate_messaging::Refusal;
 use quorate_runtime::Entropy;
+use quorate_testkit::tier;
 use tokio::time::sleep;
 
-use crate::support::{Party, Relay, localhost};
+use crate::support::{Party, Relay};
 
-const SEEDS: u64 = 12;
 /// Storms at the same time. They mostly wait; but they must leave something of the machine to other tests.
 const AT_ONCE: usize = 6;
 const BURSTS: usize = 5;
@@ -22,31 +23,32 @@ const STEPS: usize = 20;
 /// More than is handed to the transport without a pause, so that a fault can cut a message in the middle.
 const LARGE_BYTES: usize = 100_000;
 
-/// A failure names its seed; `QUORATE_SEED=n cargo test -p quorate-messaging --test suite one_seed -- --nocapture` runs it alone.
-/// `QUORATE_MORE=10` tries ten times as many, or the one ten times: a seed repeats what is done, not how the threads take turns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_forgotten_whatever_happens() {
-    stream::iter(0..SEEDS)
-        .for_each_concurrent(AT_ONCE, |seed| async move {
-            let run = AssertUnwindSafe(storm(seed)).catch_unwind().await;
-            if let Err(panic) = run {
-                println!("QUORATE_SEED={seed}");
-                resume_unwind(panic);
-            }
+    let runs = stream::iter(tier::seeds(4, 48)).map(|seed| async move {
+        let run = AssertUnwindSafe(storm(seed)).catch_unwind().await;
+        run.unwrap_or_else(|panic| {
+            println!(
+                "to replay: TEST_SEED={seed} ./scripts/test -p quorate-messaging --run-ignored only storm::replay_seed"
+            );
+            resume_unwind(panic)
         })
-        .await;
+    });
+    let faults: BTreeSet<Fault> = runs.buffer_unordered(AT_ONCE).concat().await;
+    assert_eq!(faults, BTreeSet::from(Fault::ALL));
 }
 
+/// A seed fixes the messages and faults but not the scheduling of threads, so this runs it several times.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_seed() {
-    if let Ok(seed) = std::env::var("QUORATE_SEED") {
-        for _ in 0..10 {
-            storm(seed.parse().unwrap()).await;
-        }
+#[ignore = "replays the seed in TEST_SEED"]
+async fn replay_seed() {
+    for _ in 0..10 {
+        storm(tier::replay_seed()).await;
     }
 }
 
-async fn storm(seed: u64) {
+/// Runs one schedule and returns the kinds of fault that it injected.
+async fn storm(seed: u64) -> BTreeSet<Fault> {
     let mut storm = Storm::new(seed).await;
     for _ in 0..BURSTS {
         storm.burst().await;
@@ -54,6 +56,28 @@ async fn storm(seed: u64) {
     for place in &mut storm.places {
         place.kill().await;
     }
+    storm.faults
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    QueueFails,
+    InboxRefuses,
+    InboxHangs,
+    NetworkHangs,
+    Kill,
+    Disconnect,
+}
+
+impl Fault {
+    const ALL: [Self; 6] = [
+        Self::QueueFails,
+        Self::InboxRefuses,
+        Self::InboxHangs,
+        Self::NetworkHangs,
+        Self::Kill,
+        Self::Disconnect,
+    ];
 }
 
 /// A party, and the relay through which the others reach it.
@@ -68,7 +92,6 @@ impl Place {
     async fn kill(&mut self) {
         let report = self.party.tasks.stop(Duration::ZERO).await;
         assert!(report.failures.is_empty(), "{report}");
-        // Its port may soon be somebody else's.
         self.relay.fall_silent();
         self.down = true;
     }
@@ -79,6 +102,7 @@ struct Storm {
     /// Sender, recipient and body, in the order of sending.
     sent: Vec<(usize, usize, Vec<u8>)>,
     chance: Entropy,
+    faults: BTreeSet<Fault>,
 }
 
 impl Storm {
@@ -86,8 +110,7 @@ impl Storm {
         let chance = Entropy::seeded(seed);
         let mut places = Vec::new();
         for index in 0..2 + chance.below(2) {
-            // No other test has parties of these names, should one of them ever be found at a port that was ours.
-            let name = format!("Party{index}Storm{seed}");
+            let name = format!("Party{index}");
             let party = Party::start_with(&name, |options| {
                 if seed.is_multiple_of(2) {
                     // Bridges hang up between bursts. How often they look whether they should follows from the silence.
@@ -106,6 +129,7 @@ impl Storm {
             places,
             sent: Vec::new(),
             chance,
+            faults: BTreeSet::new(),
         };
         for index in 0..storm.places.len() {
             storm.introduce(index);
@@ -137,18 +161,23 @@ impl Storm {
             self.send(index);
             return;
         }
+        let fault = match self.below(8) {
+            draw @ 0..5 => Fault::ALL[draw],
+            5 => return self.mend(index),
+            _ => Fault::Disconnect,
+        };
+        self.faults.insert(fault);
         let place = &mut self.places[index];
-        match self.chance.below(8) {
-            0 => *place.party.queue.failing.lock().unwrap() = true,
-            1 => {
+        match fault {
+            Fault::QueueFails => *place.party.queue.failing.lock().unwrap() = true,
+            Fault::InboxRefuses => {
                 let refusal = Refusal::later("the database is away");
                 place.party.inbox.refuse(Some(refusal));
             }
-            2 => place.party.inbox.open_gate(false),
-            3 => place.relay.fall_silent(),
-            4 => place.kill().await,
-            5 => self.mend(index),
-            _ => place.relay.cut(),
+            Fault::InboxHangs => place.party.inbox.open_gate(false),
+            Fault::NetworkHangs => place.relay.fall_silent(),
+            Fault::Kill => place.kill().await,
+            Fault::Disconnect => place.relay.cut(),
         }
     }
 
@@ -174,7 +203,6 @@ impl Storm {
         party.inbox.open_gate(true);
         let was_down = std::mem::take(down);
         if was_down {
-            party.address = localhost();
             party.restart();
         }
         relay.lead(party.handle.address());

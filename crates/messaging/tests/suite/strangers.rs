@@ -19,6 +19,7 @@ use quorate_identity::{
     tls_client_config, tls_server_config,
 };
 use quorate_messaging::{BridgeState, Options};
+use quorate_testkit::paused::pace_clock;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
@@ -75,8 +76,9 @@ async fn a_thousand_probes_of_a_load_balancer_are_harmless() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn silent_connections_neither_lock_peers_out_nor_stay() {
+    pace_clock();
     let (good, node) = pair_with(|options| {
         options.max_pending_handshakes = 20;
         options.handshake_timeout = Duration::from_secs(2);
@@ -289,6 +291,7 @@ const SASL_INIT: &[u8] = b"\x00\x53\x41\xc0\x0d\x02\xa3\x08EXTERNAL\xa0\x00";
 const OPEN: &[u8] = b"\x00\x53\x10\xc0\x04\x01\xa1\x01x";
 const BEGIN: &[u8] = b"\x00\x53\x11\xc0\x09\x04\x40\x43\x70\x00\x00\x10\x00\x43";
 
+// Needs the real clock: the AMQP library busy-polls while its close frame is unanswered, so a paused clock would never advance.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_speaks_nonsense_loses_its_own_connection_only() {
     let (good, node) =
@@ -609,8 +612,9 @@ async fn a_link_to_somebody_elses_inbox_is_refused_with_a_reason() {
 }
 
 /// As a peer leaves them that dials several addresses of ours, and has been answered at another one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_newer_connection_without_a_link_leaves_the_older_one_alone() {
+    pace_clock();
     let (good, node) =
         pair_with(|options| options.handshake_timeout = Duration::from_secs(1)).await;
     still_served(&good, &node).await;

@@ -17,6 +17,7 @@ use quorate_messaging::{
     Outgoing, QueueError, Refusal, Security,
 };
 use quorate_runtime::{Entropy, Tasks};
+use quorate_testkit::ports::free_port;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -46,16 +47,20 @@ pub(crate) fn localhost() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
 }
 
-/// An address that nobody listens on.
+/// An unused address that is reserved for this test, also while nothing listens on it.
 pub(crate) fn free_address() -> SocketAddr {
-    let listener = std::net::TcpListener::bind(localhost()).unwrap();
-    listener.local_addr().unwrap()
+    ([127, 0, 0, 1], free_port()).into()
 }
 
 /// Pauses of which no test sees the end.
 pub(crate) fn retry_rarely(options: &mut Options) {
     options.retry_min = 100 * PATIENCE;
     options.retry_max = options.retry_min;
+}
+
+/// A connect timeout that never expires, so that a test fails if a bridge waits for an address that hangs.
+pub(crate) fn no_connect_timeout(options: &mut Options) {
+    options.connect_timeout = 100 * PATIENCE;
 }
 
 /// Waits until the condition holds.
@@ -380,7 +385,7 @@ impl Party {
         change: impl FnOnce(&mut Options),
     ) -> Self {
         let name = name(organisation);
-        let mut options = Options::new(name.clone(), localhost());
+        let mut options = Options::new(name.clone(), free_address());
         options.retry_min = Duration::from_millis(200);
         change(&mut options);
         let (queue, inbox, keys) = (Arc::default(), Arc::default(), keys(&name));
@@ -518,6 +523,8 @@ fn run(
 /// Stands in front of a party, so that its connections can be disturbed.
 pub(crate) struct Relay {
     pub(crate) address: SocketAddr,
+    /// The number of connections that have ended.
+    pub(crate) closed: Arc<AtomicUsize>,
     /// Where connections lead; none while it is silent.
     end: watch::Sender<Option<SocketAddr>>,
     _accepting: AbortOnDropHandle<()>,
@@ -528,15 +535,22 @@ impl Relay {
         let listener = TcpListener::bind(localhost()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let (end, mut line) = watch::channel(Some(to));
+        let closed = Arc::new(AtomicUsize::new(0));
+        let counter = closed.clone();
         let accepting = tokio::spawn(async move {
             while let Ok((near, _)) = listener.accept().await {
                 let to = line.wait_for(|end| end.is_some()).await.map(|to| *to);
                 let Ok(Some(to)) = to else { return };
-                tokio::spawn(pass(near, to, line.clone()));
+                let (line, counter) = (line.clone(), counter.clone());
+                tokio::spawn(async move {
+                    pass(near, to, line).await;
+                    counter.fetch_add(1, Ordering::SeqCst);
+                });
             }
         });
         Self {
             address,
+            closed,
             end,
             _accepting: AbortOnDropHandle::new(accepting),
         }

@@ -1,4 +1,4 @@
-//! How fast one party can send to another. Run with `--ignored --nocapture`.
+//! How fast one party can send to another. Run with `--run-ignored only --no-capture measure_throughput`.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use crate::support::Party;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement, not a check"]
-async fn measure() {
+async fn measure_throughput() {
     let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
     a.knows(&b);
     a.send(&b.name, vec![0]);

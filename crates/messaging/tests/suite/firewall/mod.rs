@@ -11,6 +11,7 @@ use std::time::Duration;
 use self::dmz::{Dmz, Process};
 use crate::support::{self, Party, until};
 use quorate_messaging::HostAndPort;
+use quorate_testkit::tier;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_pass_float_and_bridge_both_ways_in_order() {
@@ -103,7 +104,8 @@ async fn one_bridge_and_one_float_serve_several_nodes_by_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whichever_dies_on_the_way_nothing_is_lost_doubled_or_overtaken() {
-    const COUNT: usize = 3_000;
+    // One process dies per 100 messages. After 12 deaths, each has been restarted both at once and after a delay.
+    let count = tier::scale(1_200, 3_000);
     let dmz = Dmz::new();
     let outside = Party::start("Outside");
     let inside = Party::start_behind("Inside", Some(dmz.node_link()));
@@ -117,7 +119,7 @@ async fn whichever_dies_on_the_way_nothing_is_lost_doubled_or_overtaken() {
     inside.knows(&outside);
     outside.knows_at(&inside.name, &doors);
     let (mut sent, mut deaths) = (0, 0);
-    while sent < COUNT {
+    while sent < count {
         for _ in 0..100 {
             outside.send(&inside.name, format!("in {sent}").into_bytes());
             inside.send(&outside.name, format!("out {sent}").into_bytes());
@@ -142,7 +144,7 @@ async fn whichever_dies_on_the_way_nothing_is_lost_doubled_or_overtaken() {
     for (receiver, word) in [(&inside, "in"), (&outside, "out")] {
         // The inbox itself fails the test when something is lost or overtaken.
         let seen = receiver.inbox.seen();
-        assert_eq!(seen.len(), COUNT);
+        assert_eq!(seen.len(), count);
         for (index, message) in seen.iter().enumerate() {
             assert_eq!(message.body, format!("{word} {index}").into_bytes());
         }

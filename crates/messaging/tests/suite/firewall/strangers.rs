@@ -1,6 +1,7 @@
 //! Who must not come through, and what it costs when they try.
 
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -14,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::dmz::{Dmz, Process};
-use crate::support::{NOW, PATIENCE, Party, keys, name, until};
+use crate::support::{NOW, PATIENCE, Party, Relay, keys, name, until};
 
 struct Stage {
     dmz: Dmz,
@@ -175,7 +176,10 @@ async fn only_members_of_the_network_come_in_and_only_to_whom_is_served() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_expected_bridge_may_speak_with_a_float() {
-    let stage = Stage::set("").await;
+    let mut stage = Stage::set("").await;
+    // The unexpected bridge dials through a relay, which counts the connections that the float closes.
+    let relay = Relay::start(stage.float.tunnel).await;
+    stage.float.tunnel = relay.address;
     let node = Party::start_behind("Intruder", Some(stage.dmz.node_link()));
     let stranger = stage
         .dmz
@@ -186,7 +190,10 @@ async fn only_the_expected_bridge_may_speak_with_a_float() {
         stranger.handle.status().nodes == 1
     })
     .await;
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    until("the float has closed a connection", || async {
+        relay.closed.load(Ordering::SeqCst) > 0
+    })
+    .await;
     assert_eq!(stage.float.handle.status().bridges, 1);
     let member = keys(&name("Member"));
     assert!(stage.connect(&member, &node.name).await.is_err());
@@ -220,6 +227,7 @@ async fn a_probe_hears_its_phrase_and_may_be_silenced() {
         Stage::set("healthCheckPhrase = \"are you well?\"\nsilencedIPs = [ \"127.0.0.1\" ]").await;
     let mut probe = TcpStream::connect(stage.door).await.unwrap();
     probe.write_all(b"are you").await.unwrap();
+    // Splits the phrase into two TCP segments. The test does not depend on the duration.
     tokio::time::sleep(Duration::from_millis(50)).await;
     probe.write_all(b" well?").await.unwrap();
     let mut answer = Vec::new();
