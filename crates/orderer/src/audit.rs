@@ -355,6 +355,8 @@ mod tests {
 
     use std::fs;
 
+    use quorate_testkit::tier;
+
     use super::*;
     use crate::store::{Ledgers, StoredBlock};
 
@@ -429,7 +431,7 @@ mod tests {
         let stored = Stored::new();
         let whole = fs::read(stored.file()).unwrap();
         // A prime stride visits every kind of field over the whole file.
-        for at in (0..whole.len()).step_by(997) {
+        for at in (0..whole.len()).step_by(tier::scale(7_919, 997)) {
             let mut flipped = whole.clone();
             flipped[at] ^= 0x04;
             fs::write(stored.file(), &flipped).unwrap();

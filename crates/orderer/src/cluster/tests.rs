@@ -12,6 +12,8 @@ use quorate_fabric::envelope::RawEnvelope;
 use quorate_identity::mutual_tls::{ClientAuth, ClientTls, Credentials, Roots, ServerTls};
 use quorate_identity::{Clock as TlsClock, UnixTime};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+use quorate_testkit::paused::pace_clock;
+use quorate_testkit::ports::free_port;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -194,7 +196,7 @@ impl Setup {
             options: TransportOptions::default(),
             client: client_tls(Some(orderer(index))),
             server: server_tls(orderer(index)),
-            address: "127.0.0.1:0".to_owned(),
+            address: format!("127.0.0.1:{}", free_port()),
             stuck: false,
             silent: false,
         }
@@ -770,9 +772,9 @@ async fn an_orderer_that_comes_back_is_found_again() {
     timeout(PATIENCE, back).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_consenter_whose_connections_break_is_lost_only_when_there_is_no_new_one() {
-    // Long enough for a new connection on a machine that is busy with something else.
+    pace_clock();
     let patience = Duration::from_millis(1500);
     let (left, right) = (Setup::new(0).start().await, Setup::new(1).start().await);
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -840,8 +842,9 @@ async fn a_full_queue_gives_the_stream_up() {
     assert_eq!(send(), Sent::Queued);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_silent_and_a_babbling_server_cost_their_own_messages_only() {
+    pace_clock();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let babbling = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addresses = (silent.local_addr().unwrap(), babbling.local_addr().unwrap());
@@ -893,8 +896,9 @@ async fn a_silent_and_a_babbling_server_cost_their_own_messages_only() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn who_takes_nothing_is_given_up_and_others_are_served() {
+    pace_clock();
     let (mut left, mut right) = (Setup::new(0), Setup::new(1));
     left.options.rpc_timeout = Duration::from_millis(200);
     left.options.send_buffer_size = 2;

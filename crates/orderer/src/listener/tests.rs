@@ -5,6 +5,7 @@
 use quorate_identity::mutual_tls::ClientTls;
 use quorate_runtime::Metrics;
 use quorate_testkit::ear::Ear;
+use quorate_testkit::ports::free_port;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
@@ -13,7 +14,8 @@ use crate::cluster::{Destination, Link, Unconnected, dial};
 
 async fn start(options: ListenerOptions) -> (SocketAddr, Tasks, Metrics) {
     let (tasks, metrics) = (Tasks::new("listener"), Metrics::new());
-    let listener = Listener::bind("127.0.0.1:0", options).await.unwrap();
+    let address = format!("127.0.0.1:{}", free_port());
+    let listener = Listener::bind(&address, options).await.unwrap();
     let address = listener.local_address().unwrap();
     listener.serve(
         Routes::default(),
@@ -57,7 +59,10 @@ async fn wait_until(condition: impl Fn() -> bool) {
 /// Resolves when the other side has closed the connection.
 async fn closed(tcp: &mut TcpStream) {
     let mut buffer = [0; 256];
-    while let Ok(Ok(1..)) = timeout(PATIENCE, tcp.read(&mut buffer)).await {}
+    let reading = async { while let Ok(1..) = tcp.read(&mut buffer).await {} };
+    timeout(PATIENCE, reading)
+        .await
+        .expect("the server closes the connection");
 }
 
 #[tokio::test]

@@ -18,6 +18,7 @@ use quorate_identity::SecureHash;
 use quorate_identity::x509::Certificate;
 use quorate_runtime::Metrics;
 use quorate_testkit::ear::Ear;
+use quorate_testkit::paused::pace_clock;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tonic::service::Routes;
@@ -36,6 +37,9 @@ use crate::store::Ledgers;
 const CHANNEL: &str = "fixture";
 const HEIGHT: u64 = 32;
 const LAST_CONFIG: u64 = 28;
+
+/// For the tests in which the pull timeout must expire. They run on a paused clock.
+const SHORT_PULL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The recorded blocks as they came.
 fn chain() -> Vec<Bytes> {
@@ -199,7 +203,7 @@ pub(crate) fn context(tasks: &Tasks) -> PullerContext {
     PullerContext {
         options: PullerOptions {
             dial_timeout: PATIENCE,
-            pull_timeout: Duration::from_millis(300),
+            pull_timeout: PATIENCE,
             retry_timeout: Duration::from_millis(20),
             max_retries: 5,
             buffer_bytes: 64 * 1024,
@@ -417,8 +421,9 @@ async fn the_whole_chain_is_pulled() {
     timeout(PATIENCE, ended).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn others_are_asked_when_one_fails() {
+    pace_clock();
     let tasks = Tasks::new("test");
     let short = Behaviour {
         blocks: chain()[..3].to_vec(),
@@ -465,13 +470,15 @@ async fn others_are_asked_when_one_fails() {
     addresses.push(serve(1, honest(), &tasks).await.0);
     let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
     let mut puller = puller(&tasks, &addresses);
+    puller.options.pull_timeout = SHORT_PULL_TIMEOUT;
     puller.options.max_retries = 0;
     puller.options.buffer_bytes = 16 * 1024;
     assert_whole(&pull_all(puller).await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn whoever_has_everything_waits_for_more_without_alarm() {
+    pace_clock();
     let tasks = Tasks::new("test");
     let log = Ear::open(|of| of.target() == LOG);
     let (address, _) = serve(1, honest(), &tasks).await;
@@ -479,6 +486,7 @@ async fn whoever_has_everything_waits_for_more_without_alarm() {
     for number in 0..HEIGHT {
         puller.pull(number).await.unwrap();
     }
+    puller.options.pull_timeout = SHORT_PULL_TIMEOUT;
     let failure = puller.pull(HEIGHT).await.unwrap_err();
     assert!(matches!(failure, PullFailure::Behind { .. }), "{failure}");
     let said = log.take();
@@ -700,8 +708,6 @@ async fn nothing_is_taken_of_two_forks_until_more_than_half_have_one() {
     let (fork, _) = serve(0, forked(29), &tasks).await;
     let mut puller = joining(&tasks, &[&one, &fork]);
     puller.options.max_retries = 2;
-    // Who answers late on a busy machine must not count as away.
-    puller.options.pull_timeout = PATIENCE;
     let refused = puller.pull(0).await.unwrap_err();
     assert!(matches!(refused, PullFailure::Fork(_)), "{refused}");
     let refused = refused.to_string();
@@ -725,7 +731,6 @@ async fn nothing_is_taken_of_two_forks_until_more_than_half_have_one() {
     let verifier = ChainVerifier::new(CHANNEL, Some(last_config()), end);
     let known = sources(&[&one, &fork]);
     let mut late = Puller::new(context(&tasks), CHANNEL, known, Some(verifier));
-    late.options.pull_timeout = PATIENCE;
     late.tried = BTreeSet::from([fork.clone()]);
     assert_eq!(late.pull(31).await.unwrap().block(), decoded()[31]);
 

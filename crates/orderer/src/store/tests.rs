@@ -12,7 +12,7 @@ use prost::Message;
 use prost::encoding::encode_varint;
 use quorate_fabric::block as rules;
 use quorate_fabric::proto::common::{Block, BlockMetadata};
-use quorate_testkit::folder;
+use quorate_testkit::{folder, tier};
 use tempfile::TempDir;
 
 use super::*;
@@ -206,13 +206,18 @@ fn a_ledger_written_by_fabric_is_taken_over() {
     );
 }
 
+/// The distance between the byte offsets that a test damages. Each offset costs several syncs, so only the full tier tries all.
+fn stride() -> usize {
+    tier::scale(5, 1)
+}
+
 #[test]
 fn a_tail_torn_at_any_byte_is_cut_off() {
     let blocks = small(4);
     let whole = Place::with(&blocks);
     let end = fs::metadata(whole.file(0)).unwrap().len();
     let last = fabrics_record(&blocks[3].block()).len() as u64;
-    for kept in end - last..end {
+    for kept in (end - last..end).step_by(stride()) {
         for with_index in [true, false] {
             let place = whole.copy();
             fs::File::options()
@@ -243,7 +248,7 @@ fn a_tail_of_which_any_byte_is_wrong_is_cut_off_if_it_was_not_durable() {
     let store = place.store().unwrap();
     store.append(&blocks[3]).unwrap();
     let bytes = fs::read(place.file(0)).unwrap();
-    for at in start..bytes.len() {
+    for at in (start..bytes.len()).step_by(stride()) {
         for mask in [0x01, 0x80, 0xff] {
             let crashed = place.copy();
             let mut bytes = bytes.clone();
@@ -331,7 +336,7 @@ fn damage_in_the_middle_is_refused_by_file_and_offset() {
     let start = fabrics_record(&blocks[0].block()).len();
     // Metadata is covered by no hash: without an index, a change of it can only be found by checking signatures.
     let hashed = record.len() - fabrics_metadata(&blocks[1]);
-    for at in start..start + hashed {
+    for at in (start..start + hashed).step_by(stride()) {
         for mask in [0x01, 0x10, 0x80, 0xff] {
             let mut bytes = bytes.clone();
             bytes[at] ^= mask;
@@ -348,7 +353,7 @@ fn damage_in_the_middle_is_refused_by_file_and_offset() {
         }
     }
     // With an index nobody looks at old blocks before they are wanted.
-    for at in start + 2..start + record.len() {
+    for at in (start + 2..start + record.len()).step_by(stride()) {
         let place = whole.copy();
         let mut bytes = bytes.clone();
         bytes[at] ^= 0x10;
@@ -461,7 +466,7 @@ fn a_bad_index_is_made_again() {
     let index = fs::read(whole.index()).unwrap();
     let mut variants = vec![Vec::new(), b"nonsense".to_vec(), index[..40].to_vec()];
     variants.push(index[..index.len() - 1].to_vec());
-    for at in 0..index.len() {
+    for at in (0..index.len()).step_by(stride()) {
         let mut variant = index.clone();
         variant[at] ^= 0x04;
         variants.push(variant);
@@ -888,7 +893,7 @@ fn a_pruned_chain_whose_beginning_is_not_known_is_refused() {
     drop(store);
     let base = place.chain().join(base::FILE_NAME);
     let whole = fs::read(&base).unwrap();
-    for at in 0..whole.len() {
+    for at in (0..whole.len()).step_by(stride()) {
         let mut flipped = whole.clone();
         flipped[at] ^= 0x10;
         fs::write(&base, &flipped).unwrap();
@@ -1052,7 +1057,7 @@ fn forks_and_damage_are_not_copied() {
     // Damage in the source, wherever it is in a block.
     let path = place.file(2);
     let whole = fs::read(&path).unwrap();
-    for at in 0..whole.len() {
+    for at in (0..whole.len()).step_by(stride()) {
         let mut flipped = whole.clone();
         flipped[at] ^= 0x40;
         fs::write(&path, &flipped).unwrap();

@@ -1,5 +1,6 @@
 //! Clusters of channels, simulated: what they order, what they survive, what their chains look like.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Block;
 use quorate_orderer::channel::{Ack, Halt};
 use quorate_orderer::store::StoredBlock;
+use quorate_testkit::tier;
 use serde_json::Value;
 
 /// Of the channel `fixture`.
@@ -214,7 +216,7 @@ fn a_leader_that_is_heard_of_keeps_its_office_whatever_is_said_of_its_port() {
 /// Clients of a follower do not notice that the leader has died, but for the time that passes.
 #[test]
 fn what_a_follower_has_forwarded_outlives_the_leader() {
-    for seed in 0..50 {
+    for seed in 0..tier::scale(6, 50) {
         let mut world = World::new(1_000 + seed);
         world.unable = 0;
         world.delay = 3 + seed % 20;
@@ -362,32 +364,46 @@ fn a_deposed_leader_gives_what_it_took_over_to_the_next() {
 
 /// Loss, delay, duplication, partitions, crashes with torn and failing disks, changes of the configuration and of the
 /// consenters: safety while they rage, liveness after they cease.
-///
-/// A failure names its seed; `QUORATE_SEED=n cargo test -p quorate-orderer --test suite one_seed -- --nocapture` runs it alone.
-/// `QUORATE_MORE=10` tries ten times as many.
 #[test]
 fn chains_agree_whatever_happens() {
-    let seeds = 1_000;
-    std::thread::scope(|scope| {
-        for half in 0..2 {
-            scope.spawn(move || {
-                for seed in (0..seeds).filter(|seed| seed % 2 == half) {
-                    let run = std::panic::catch_unwind(|| storm(seed));
-                    if let Err(panic) = run {
-                        println!("QUORATE_SEED={seed}");
-                        std::panic::resume_unwind(panic);
-                    }
-                }
-            });
-        }
-    });
+    let mut faults = BTreeSet::new();
+    for seed in tier::seeds(40, 2_000) {
+        let run = std::panic::catch_unwind(|| storm(seed));
+        faults.extend(run.unwrap_or_else(|panic| {
+            println!(
+                "to replay: TEST_SEED={seed} ./scripts/test -p quorate-orderer --run-ignored only channel::replay_seed"
+            );
+            std::panic::resume_unwind(panic)
+        }));
+    }
+    let all = [
+        Fault::Crash,
+        Fault::CrashAll,
+        Fault::Partition,
+        Fault::DiskFailure,
+        Fault::ConfigUpdate,
+        Fault::NewConsenter,
+        Fault::SnapshotCatchUp,
+    ];
+    assert_eq!(faults, BTreeSet::from(all));
 }
 
 #[test]
-fn one_seed() {
-    if let Ok(seed) = std::env::var("QUORATE_SEED") {
-        storm(seed.parse().unwrap());
-    }
+#[ignore = "replays the seed in TEST_SEED"]
+fn replay_seed() {
+    storm(tier::replay_seed());
+}
+
+/// The faults that a schedule draws at random. Network faults follow from the seed's remainders; see [`Storm::new`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    Crash,
+    CrashAll,
+    Partition,
+    DiskFailure,
+    ConfigUpdate,
+    NewConsenter,
+    SnapshotCatchUp,
 }
 
 /// The recorded updates of the configuration that are sent in a storm, in their order.
@@ -410,6 +426,7 @@ struct Storm {
     number: u64,
     /// Outcomes of updates, and which.
     updates: Vec<(usize, usize)>,
+    faults: BTreeSet<Fault>,
 }
 
 impl Storm {
@@ -428,6 +445,7 @@ impl Storm {
             sent: Vec::new(),
             number: 0,
             updates: Vec::new(),
+            faults: BTreeSet::new(),
         }
     }
 
@@ -468,6 +486,7 @@ impl Storm {
             && let Ok(outcome) = self.world.update(node, &recorded_update(name))
         {
             self.updates.push((outcome, next));
+            self.faults.insert(Fault::ConfigUpdate);
         }
     }
 
@@ -482,6 +501,7 @@ impl Storm {
         };
         if let Some(source) = self.world.nodes.keys().copied().find(|id| knows(id)) {
             self.world.join(4, source);
+            self.faults.insert(Fault::NewConsenter);
         }
     }
 
@@ -490,18 +510,28 @@ impl Storm {
         let victim = world.dice.below(4) + 1;
         let alive = world.nodes.contains_key(&victim);
         match world.dice.below(24) {
-            0 if world.down.is_empty() && alive => world.crash(victim),
+            0 if world.down.is_empty() && alive => {
+                world.crash(victim);
+                self.faults.insert(Fault::Crash);
+            }
             1 | 2 => {
                 if let Some(id) = world.down.keys().next().copied() {
                     world.restart(id);
                 }
             }
-            3 => world.cut_off(victim),
+            3 => {
+                world.cut_off(victim);
+                self.faults.extend(alive.then_some(Fault::Partition));
+            }
             4 | 5 => world.cut.clear(),
-            6 if world.down.is_empty() => world.break_disk(victim),
+            6 if world.down.is_empty() => {
+                world.break_disk(victim);
+                self.faults.extend(alive.then_some(Fault::DiskFailure));
+            }
             7 if world.dice.chance(10) => {
                 let all: Vec<u64> = world.nodes.keys().copied().collect();
                 all.into_iter().for_each(|id| world.crash(id));
+                self.faults.insert(Fault::CrashAll);
             }
             8 => self.update(),
             _ => {
@@ -525,7 +555,8 @@ impl Storm {
     }
 }
 
-fn storm(seed: u64) {
+/// Runs one schedule and returns the kinds of fault that occurred in it.
+fn storm(seed: u64) -> BTreeSet<Fault> {
     let mut storm = Storm::new(seed);
     for _ in 0..60 {
         storm.strike();
@@ -547,6 +578,7 @@ fn storm(seed: u64) {
         mut world,
         sent,
         updates,
+        mut faults,
         ..
     } = storm;
     world.until("recovery", 1, |world| {
@@ -587,6 +619,10 @@ fn storm(seed: u64) {
             );
         }
     }
+    if world.nodes.values().any(|node| node.asked > 0) {
+        faults.insert(Fault::SnapshotCatchUp);
+    }
+    faults
 }
 
 /// Has a leader order as many messages as there are in a full block, and waits for it.
@@ -610,7 +646,7 @@ fn recorded_update(name: &str) -> RawEnvelope {
 /// for from the others.
 #[test]
 fn a_member_that_was_away_catches_up_by_snapshot() {
-    for seed in 0..10 {
+    for seed in 0..tier::scale(4, 10) {
         let mut world = World::with_genesis(300 + seed, genesis_with_snapshots_every(10_000));
         world.until("a leader", 2, elected);
         let leader = world.leader().unwrap();
@@ -779,7 +815,7 @@ fn a_ledger_of_another_history_is_found_out() {
 /// nobody is there who could take over.
 #[test]
 fn an_update_that_removes_the_leader_is_not_lost() {
-    for seed in 0..10 {
+    for seed in 0..tier::scale(4, 10) {
         let mut world = World::new(400 + seed);
         grow_to_four(&mut world);
         // Until id 1 leads.
@@ -831,7 +867,7 @@ fn an_update_that_removes_the_leader_is_not_lost() {
 /// have ended a moment before.
 #[test]
 fn a_leader_that_resigns_is_succeeded_at_once() {
-    for seed in 0..40 {
+    for seed in 0..tier::scale(10, 40) {
         let mut world = World::new(900 + seed);
         // All heed terms: what a follower has kept for a leader that is gone finds its way.
         world.unable = 0;
@@ -1176,7 +1212,7 @@ fn a_member_that_is_elected_while_it_fetches_blocks_serves_when_it_has_them() {
 /// and the rest is fetched, too.
 #[test]
 fn a_member_that_fetches_slowly_catches_up_when_it_can() {
-    for seed in 0..4 {
+    for seed in 0..tier::scale(1, 4) {
         let mut world = World::with_genesis(700 + seed, genesis_with_snapshots_every(10_000));
         world.pull_delay = 6000;
         world.until("a leader", 2, elected);

@@ -1,6 +1,6 @@
 //! Forgeries of what an orderer reads: its ledgers' files, blocks of other orderers, join requests, messages.
 //!
-//! The samples are the recorded ones. A failure names the forgery; it is the same one at every run.
+//! The samples are the recorded ones. A failure prints the mutated input and the seed that repeats it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,6 +26,7 @@ use quorate_orderer::replication::ChainVerifier;
 use quorate_orderer::store::{Ledgers, Pruned, StoredBlock};
 use quorate_runtime::Entropy;
 use quorate_testkit::hostile::{Shape, torment};
+use quorate_testkit::tier;
 use tower::ServiceExt as _;
 
 const CHANNEL: &str = "fixture";
@@ -257,7 +258,7 @@ fn join_requests() {
     torment("form", Shape::Plain, &[form.to_vec()], 4_000, |bytes| {
         ask(kind.as_bytes(), bytes);
     });
-    assert!(*greedy.joined.lock().unwrap() > 100);
+    assert!(*greedy.joined.lock().unwrap() > tier::scale(10, 100));
     let kinds = [
         kind.as_bytes().to_vec(),
         b"multipart/form-data; charset=\"a b\"; Boundary=\"b0123456789\"".to_vec(),
