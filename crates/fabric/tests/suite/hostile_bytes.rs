@@ -1,6 +1,6 @@
 //! Forgeries of everything that is read from the network, from a disk or from an operator: thousands of them for each reader.
 //!
-//! The samples are the recorded ones. A failure names the forgery; it is the same one at every run.
+//! The samples are the recorded ones. A failure prints the mutated input and the seed that repeats it.
 
 use std::sync::{Arc, LazyLock};
 

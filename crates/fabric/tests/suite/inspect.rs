@@ -8,6 +8,7 @@ use quorate_fabric::inspect;
 use quorate_fabric::proto::common::{
     Block, ChannelHeader, ConfigEnvelope, Envelope, Header, HeaderType, Payload,
 };
+use quorate_testkit::tier;
 use serde_json::Value as Json;
 
 fn file(name: &str) -> Vec<u8> {
@@ -146,6 +147,8 @@ fn people_see_who_signed_a_block() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(tier::scale(32, 256)))]
+
     #[test]
     fn damage_never_panics(flips in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..20)) {
         let mut bytes = file("genesis/fixture1.block");

@@ -1,7 +1,6 @@
 //! Several nodes, one thread, one seed: flows under crashes, losses, repetitions and meddling.
 //!
-//! `QUORATE_SIM_SEED=n` repeats one run and prints what happens in it; `QUORATE_SIM_SEEDS=n` sets
-//! how many runs are made, `QUORATE_SIM_FIRST=n` where they begin. Where to start reading: the
+//! A failure prints the command that replays its seed with a trace. Where to start reading: the
 //! flows in `app`, then `world` (what happens and what goes wrong), then `oracle` (what must hold).
 
 #![allow(
@@ -17,24 +16,14 @@ mod rng;
 mod store;
 mod world;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::panic::{catch_unwind, resume_unwind};
 
 use quorate_flow::Flow;
+use quorate_testkit::tier;
 
 use crate::app::{Chat, Cheat, Chores, Issue, Manner, Pay, Swap};
 use crate::oracle::Tally;
 use crate::world::World;
-
-/// Runs that every build makes.
-const SEEDS: u64 = 2_500;
-
-fn number(variable: &str) -> Option<u64> {
-    let text = std::env::var(variable).ok()?;
-    Some(text.parse().expect("a number"))
-}
 
 /// One run, from workload to judgement.
 fn simulate(seed: u64, trace: bool) -> Tally {
@@ -127,69 +116,42 @@ mod erased {
 
 #[test]
 fn flows_survive_whatever_happens() {
-    if let Some(seed) = number("QUORATE_SIM_SEED") {
-        let tally = simulate(seed, true);
-        println!("seed {seed}: {tally:?}");
-        return;
+    let seeds = tier::seeds(100, 2_500);
+    let count = seeds.end - seeds.start;
+    let mut sum = Tally::default();
+    for seed in seeds {
+        let tally = catch_unwind(|| simulate(seed, false)).unwrap_or_else(|panic| {
+            println!(
+                "to replay: TEST_SEED={seed} ./scripts/test -p quorate-flow --run-ignored only replay_seed"
+            );
+            resume_unwind(panic)
+        });
+        sum.completed += tally.completed;
+        sum.failed += tally.failed;
+        sum.notarised += tally.notarised;
+        sum.conflicts += tally.conflicts;
+        sum.crashes += tally.crashes;
+        sum.fetched += tally.fetched;
+        sum.gaps += tally.gaps;
     }
-    let first = number("QUORATE_SIM_FIRST").unwrap_or(1);
-    let count = number("QUORATE_SIM_SEEDS").unwrap_or(SEEDS);
-    let (next, stop) = (AtomicU64::new(first), AtomicBool::new(false));
-    let sum = Mutex::new(Tally::default());
-    let failure = Mutex::new(None);
-    let began = Instant::now();
-    let work = || {
-        while !stop.load(Ordering::Relaxed) {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= first + count {
-                return;
-            }
-            match catch_unwind(AssertUnwindSafe(|| simulate(seed, false))) {
-                Ok(tally) => {
-                    let mut sum = sum.lock().unwrap();
-                    sum.completed += tally.completed;
-                    sum.failed += tally.failed;
-                    sum.notarised += tally.notarised;
-                    sum.conflicts += tally.conflicts;
-                    sum.crashes += tally.crashes;
-                    sum.fetched += tally.fetched;
-                    sum.gaps += tally.gaps;
-                }
-                Err(_) => {
-                    stop.store(true, Ordering::Relaxed);
-                    failure.lock().unwrap().get_or_insert(seed);
-                }
-            }
-        }
-    };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(work);
-        }
-    });
-    if let Some(seed) = *failure.lock().unwrap() {
-        panic!(
-            "seed {seed} fails (its reason is above); repeat it with\n  \
-             QUORATE_SIM_SEED={seed} cargo test -p quorate-flow --test simulation -- --nocapture"
-        );
-    }
-    let seconds = began.elapsed().as_secs_f64();
-    let sum = sum.into_inner().unwrap();
-    println!("{count} runs in {seconds:.1} s: {sum:?}");
-    // A net without fish proves nothing.
-    if count >= 1_000 {
-        assert!(sum.completed > 4 * count, "{sum:?}");
-        assert!(sum.notarised > count, "{sum:?}");
-        assert!(sum.conflicts > 0 && sum.crashes > count, "{sum:?}");
-        assert!(sum.fetched > count, "{sum:?}");
-        assert!(sum.gaps > count / 10, "{sum:?}");
-    }
+    println!("{count} runs: {sum:?}");
+    // The runs prove nothing unless flows completed and faults occurred.
+    assert!(sum.completed > 4 * count, "{sum:?}");
+    assert!(sum.notarised > count, "{sum:?}");
+    assert!(sum.conflicts > 0 && sum.crashes > count, "{sum:?}");
+    assert!(sum.fetched > count, "{sum:?}");
+    assert!(sum.gaps > count / 10, "{sum:?}");
+}
+
+#[test]
+#[ignore = "replays the seed in TEST_SEED"]
+fn replay_seed() {
+    println!("{:?}", simulate(tier::replay_seed(), true));
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for seed in 1..20 {
+    for seed in tier::seeds(10, 20) {
         let (one, other) = (simulate(seed, false), simulate(seed, false));
         assert_eq!(format!("{one:?}"), format!("{other:?}"));
     }

@@ -6,6 +6,7 @@ use quorate_flow::{
     Action, Checkpoint, Envelope, Event, FlowStatus, Owner, SessionId, SessionMessage,
     describe_entry,
 };
+use quorate_testkit::tier;
 
 fn body() -> impl Strategy<Value = SessionMessage> {
     let bytes = || proptest::collection::vec(any::<u8>(), 0..40);
@@ -106,7 +107,7 @@ fn survive(checkpoint: Checkpoint) {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 2_000,
+        cases: tier::scale(256, 2_000),
         failure_persistence: None,
         ..ProptestConfig::default()
     })]

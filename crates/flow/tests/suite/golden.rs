@@ -2,7 +2,7 @@
 //!
 //! What is compared lies in `tests/golden`. A difference means that flows in flight could not be
 //! continued, or that nodes of different versions could not talk: give the new form a new version
-//! and keep reading the old one. `QUORATE_WRITE_GOLDEN=1 cargo test -p quorate-flow --test suite golden`
+//! and keep reading the old one. `TEST_WRITE_GOLDEN=1 cargo test -p quorate-flow --test suite golden`
 //! writes the files anew, which is right only for what no node has ever stored.
 
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ fn golden(file: &str, text: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
         .join(file);
-    if std::env::var_os("QUORATE_WRITE_GOLDEN").is_some() {
+    if std::env::var_os("TEST_WRITE_GOLDEN").is_some() {
         std::fs::write(&path, text).expect("golden files can be written");
     }
     let golden = std::fs::read_to_string(&path).expect("the golden file is there");
