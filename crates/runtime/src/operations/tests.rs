@@ -1,4 +1,5 @@
 use super::*;
+use quorate_testkit::ports::free_port;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -27,7 +28,7 @@ async fn endpoint() -> Endpoint {
     };
     let address = operations
         .clone()
-        .start(&tasks, "127.0.0.1:0")
+        .start(&tasks, &format!("127.0.0.1:{}", free_port()))
         .await
         .unwrap();
     Endpoint {
@@ -119,7 +120,7 @@ async fn health_is_told_in_fabrics_format() {
     assert!(endpoint.tasks.stop(PATIENCE).await.is_clean());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_check_that_hangs_has_failed_and_delays_no_other() {
     let health = Health::new();
     health.register("hung", || async {
