@@ -3,8 +3,12 @@
 //!
 //! The material and the channel are made by the test. Clients submit through all orderers at once, in *committed* mode and
 //! without ever repeating an envelope; afterwards the chains of all orderers are compared and every answer is looked up
-//! in them (`support::judge`). `QUORATE_CLUSTER_SEED` repeats a schedule of faults, `QUORATE_CLUSTER_FAULTS` makes it
-//! longer. One test runs at a time, because they measure times; see `support::Alone`.
+//! in them (`support::judge`).
+//!
+//! [`disk`] tests disk faults and the recovery commands. [`procedures`] tests the reconfiguration guide.
+//!
+//! These tests run beside others, so an election can happen at any time. A test that needs its leader to stay uses
+//! `Rules::stable_leader`.
 
 #![allow(
     clippy::unwrap_used,

@@ -11,7 +11,6 @@ use quorate_fabric::proto::common::{Block, Config, ConfigGroup};
 use quorate_fabric::proto::etcdraft::{ConfigMetadata, Consenter};
 use quorate_fabric::proto::msp::{FabricMspConfig, MspConfig};
 use quorate_fabric::proto::orderer::{BatchTimeout, ConsensusType};
-use quorate_testkit::machine;
 
 use crate::support::client::{Load, update};
 use crate::support::judge::judge;
@@ -135,7 +134,6 @@ fn trust(orderers: &mut ConfigGroup, authority: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consenter_is_added_and_counts() {
-    let _machine = machine::shared();
     let mut network = Network::start_with(4, 3, &Rules::default(), certify_elsewhere).await;
     let members = [0, 1, 2];
     network.leader(&members).await;
@@ -176,7 +174,6 @@ async fn a_consenter_is_added_and_counts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_leader_follows_and_comes_back() {
-    let _machine = machine::shared();
     let network = Network::start(4, 4, &Rules::default()).await;
     let all = [0, 1, 2, 3];
     network.leader(&all).await;
@@ -222,7 +219,6 @@ async fn a_removed_leader_follows_and_comes_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_orderer_leaves_the_channel_and_joins_again() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -238,7 +234,7 @@ async fn an_orderer_leaves_the_channel_and_joins_again() {
         .unwrap();
     // Scripts look at once.
     assert!(network.orderers[one].describe().await.is_none());
-    load.progress(100).await;
+    load.compact_logs().await;
     let genesis = network.genesis.clone();
     network.orderers[one].join(&genesis).await;
     network.level(&all).await;
@@ -287,7 +283,6 @@ fn rounds(log: &str, first: &str, second: &str) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consenter_that_was_added_anew_while_away_learns_its_new_id() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     network.leader(&[0, 1, 2]).await;
     let one = as_consenter(&network.orderers[0]);
@@ -320,7 +315,6 @@ async fn a_consenter_that_was_added_anew_while_away_learns_its_new_id() {
 /// new one. Whoever starts meanwhile must not take one for the other: what is for the old one would halt the orderer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_is_exchanged_in_two_steps() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
@@ -382,16 +376,15 @@ async fn a_certificate_is_exchanged_in_two_steps() {
     let books = load.stop().await;
     judge(&network, &all, &books).await;
     for orderer in &network.orderers {
-        let before = fs::read_to_string(orderer.directory().join("log.before")).unwrap();
-        let log = before + &orderer.log();
+        let log = orderer.all_logs();
         assert!(!log.contains("cowardly halting"), "{log}");
     }
 }
 
 /// Of the two others that it knows one has gone, and will never say which term it is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: waits for a fixed 10 s interval; `disk` covers a lost log"]
 async fn who_has_lost_its_log_and_missed_a_removal_finds_out_whom_to_ask() {
-    let _machine = machine::shared();
     let mut network = Network::start(4, 3, &Rules::default()).await;
     network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0], 4, 18);

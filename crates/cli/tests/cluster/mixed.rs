@@ -11,7 +11,6 @@ use std::{env, fs};
 
 use prost::Message as _;
 use quorate_orderer::store::Ledgers;
-use quorate_testkit::machine;
 
 use crate::members::{as_consenter, change, latest_config};
 use crate::support::client::Load;
@@ -65,7 +64,7 @@ async fn lead(network: &mut Network, load: &Load, members: &[usize], wanted: &[u
         if let Some(rival) = rival {
             network.orderers[rival].kill();
         }
-        load.progress(10).await;
+        load.order(10).await;
         network.orderers[leader].kill();
         if let Some(rival) = rival {
             network.run(rival).await;
@@ -84,14 +83,14 @@ async fn lead(network: &mut Network, load: &Load, members: &[usize], wanted: &[u
 /// An orderer is away for a while, and has everything again soon after it came back.
 async fn leave(network: &mut Network, load: &Load, members: &[usize], number: usize) {
     network.orderers[number].kill();
-    load.progress(80).await;
+    load.order(80).await;
     network.run(number).await;
     network.level(members).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: builds a consenter in Go"]
 async fn each_make_leads_the_other_and_brings_it_up_to_date() {
-    let _machine = machine::shared();
     let (all, ours, other) = ([0, 1, 2], [0, 1], 2);
     for (snapshot_bytes, by_snapshot) in [(10_000_000, false), (20_000, true)] {
         let rules = Rules {
@@ -119,8 +118,8 @@ async fn each_make_leads_the_other_and_brings_it_up_to_date() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: builds a consenter in Go"]
 async fn consenters_of_each_make_come_and_go_under_the_other() {
-    let _machine = machine::shared();
     let ours = [0, 1];
     let mut network = mixed(5, 3, &[2, 4], &Rules::default()).await;
     network.leader(&[0, 1, 2]).await;
@@ -169,8 +168,8 @@ async fn consenters_of_each_make_come_and_go_under_the_other() {
 
 /// The guide's "Replace Fabric's orderers one after the other", under load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: builds a consenter in Go"]
 async fn orderers_of_the_other_make_are_replaced_in_place() {
-    let _machine = machine::shared();
     let (all, mut others) = ([0, 1, 2], vec![1, 2]);
     let mut network = mixed(3, 3, &others, &Rules::default()).await;
     network.leader(&all).await;

@@ -3,21 +3,15 @@
 use std::time::Duration;
 
 use prost::Message as _;
+use quorate_testkit::tier;
 use tokio::time::{Instant, sleep};
-
-use quorate_testkit::machine;
 
 use crate::members::latest_config;
 use crate::support::client::Load;
 use crate::support::judge::judge;
 use crate::support::network::{Network, Rules};
 use crate::support::switch::Interruption;
-use crate::support::{Dice, now_micros, setting};
-
-/// How many faults are drawn.
-const FAULTS: u64 = 18;
-/// How often an orderer that is alone is killed and comes back: it can bear nothing else.
-const KILLS_OF_ONE: usize = 3;
+use crate::support::{Dice, until};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -53,35 +47,42 @@ const KINDS: [Fault; 11] = [
     Fault::LongAbsence,
 ];
 
+/// The faults that the default tier injects into five orderers, where they hit two at once. Three orderers get all others.
+const DOUBLE_FAULTS: [Fault; 3] = [Fault::KillMinority, Fault::Silence, Fault::Cut];
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_acknowledged_envelope_is_lost_whatever_happens() {
-    let _machine = machine::shared();
-    let seed = setting("QUORATE_CLUSTER_SEED")
-        .unwrap_or_else(|| u64::try_from(now_micros() % 1_000_000).unwrap());
-    let faults = setting("QUORATE_CLUSTER_FAULTS").unwrap_or(FAULTS);
-    println!("QUORATE_CLUSTER_SEED={seed}");
-    let mut dice = Dice::new(seed);
-    let faults = usize::try_from(faults).unwrap();
-    // Three are as many as most channels have. Five bear two faults at a time, so they meet with every kind.
-    let few = draw(faults / 3, &mut dice);
-    let many = draw(faults - few.len(), &mut dice);
-    for (orderers, schedule) in [(1, vec![Fault::KillAll; KILLS_OF_ONE]), (3, few), (5, many)] {
-        bear(orderers, &schedule, seed, &mut dice).await;
-    }
+async fn one_orderer_loses_no_acknowledged_envelope() {
+    bear(1, &[Fault::KillAll], tier::scale(2, 3)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_orderers_lose_no_acknowledged_envelope() {
+    let mut kinds = KINDS.to_vec();
+    kinds.retain(|kind| tier::is_full() || !DOUBLE_FAULTS.contains(kind));
+    bear(3, &kinds, kinds.len()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn five_orderers_lose_no_acknowledged_envelope() {
+    let (kinds, faults) = tier::scale((&DOUBLE_FAULTS[..], DOUBLE_FAULTS.len()), (&KINDS[..], 12));
+    bear(5, kinds, faults).await;
 }
 
 /// Every kind once, in a drawn order, then whatever comes.
-fn draw(count: usize, dice: &mut Dice) -> Vec<Fault> {
-    let mut kinds = KINDS.to_vec();
-    let next = |_| match kinds.len() {
-        0 => KINDS[dice.below(KINDS.len())],
-        left => kinds.remove(dice.below(left)),
+fn draw(kinds: &[Fault], count: usize, dice: &mut Dice) -> Vec<Fault> {
+    let mut unused = kinds.to_vec();
+    let next = |_| match unused.len() {
+        0 => kinds[dice.below(kinds.len())],
+        left => unused.remove(dice.below(left)),
     };
     (0..count).map(next).collect()
 }
 
-/// Inflicts these faults on so many orderers, one after the other, and looks whether anything is lost.
-async fn bear(orderers: usize, schedule: &[Fault], seed: u64, dice: &mut Dice) {
+/// Injects `faults` faults of these kinds into a cluster, one after the other, and checks that nothing acknowledged is lost.
+async fn bear(orderers: usize, kinds: &[Fault], faults: usize) {
+    let seed = tier::seed();
+    let dice = &mut Dice::new(seed);
+    let schedule = draw(kinds, faults, dice);
     let rules = Rules {
         election_tick: 5,
         ..Rules::default()
@@ -89,13 +90,16 @@ async fn bear(orderers: usize, schedule: &[Fault], seed: u64, dice: &mut Dice) {
     let all: Vec<usize> = (0..orderers).collect();
     let mut network = Network::start(orderers, orderers, &rules).await;
     network.leader(&all).await;
-    let load = Load::start(&network, &all, 6, seed);
+    let load = Load::start(&network, &all, tier::scale(4, 6), seed);
     load.progress(20).await;
     let began = Instant::now();
     for (number, fault) in schedule.iter().enumerate() {
-        sleep(dice.millis(300)).await;
+        let leader = network.leader(&all).await;
+        // The fault must hit envelopes that are in flight.
+        load.at_high_rate(sleep(dice.millis(tier::scale(100, 300))))
+            .await;
         let begin = Instant::now();
-        let served = inflict(*fault, &mut network, &load, &all, dice).await;
+        let served = inflict(*fault, &mut network, &load, &all, leader, dice).await;
         network.level(&all).await;
         for orderer in &network.orderers {
             orderer.takes_clients().await;
@@ -121,9 +125,9 @@ async fn inflict(
     network: &mut Network,
     load: &Load,
     all: &[usize],
+    leader: usize,
     dice: &mut Dice,
 ) -> Duration {
-    let leader = network.leader(all).await;
     // Where there is one orderer, it is all of these.
     let follower = (leader + 1 + dice.below((all.len() - 1).max(1))) % all.len();
     let another = all
@@ -187,8 +191,13 @@ async fn inflict(
         Fault::LongAbsence => {
             network.orderers[follower].kill();
             let served = load.progress(20).await;
-            load.progress(200).await;
+            load.compact_logs().await;
             network.run(follower).await;
+            until("the orderer catches up from a snapshot", async || {
+                let log = network.orderers[follower].log();
+                log.contains("Catching up with snapshot").then_some(())
+            })
+            .await;
             served
         }
     }

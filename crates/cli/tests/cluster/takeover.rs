@@ -1,21 +1,16 @@
-//! How long a channel is without a leader after the end of one, with the ticks that Fabric has by default.
+//! Failover after the leader's process ends must not wait for Raft's election timeout.
+//!
+//! The full tier uses Fabric's default timeout of 5 s. The default tier uses 20 s, so that the bound holds on a loaded machine.
 
 use std::time::Duration;
 
+use quorate_testkit::tier;
 use tokio::time::{Instant, sleep};
-
-use quorate_testkit::machine;
 
 use crate::support::client::{Answer, Books, Load, transaction};
 use crate::support::judge::judge;
-use crate::support::network::{Network, Orderer, Rules};
+use crate::support::network::{CHANNEL, Network, Orderer, Rules};
 use crate::support::{PATIENCE, until};
-
-/// Leaders that end.
-const ENDS: usize = 3;
-
-/// What nobody waits for, as a rule: Raft's shortest time-out with these ticks.
-const TIME_OUT: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_serves_soon_after_the_death_of_the_old_one() {
@@ -38,9 +33,9 @@ async fn a_leader_that_is_stopped_hands_over_before() {
 /// Ends the leader several times while clients send, and looks how soon another one serves and whether anything is lost.
 /// Each time an orderer that stays has to say `why` there is another leader, however busy the machine is.
 async fn takeovers(end: impl AsyncFn(&mut Orderer), why: &str) {
-    let _machine = machine::shared();
     let rules = Rules {
         tick: 500,
+        election_tick: tier::scale(40, 10),
         ..Rules::default()
     };
     let all = [0, 1, 2];
@@ -49,9 +44,15 @@ async fn takeovers(end: impl AsyncFn(&mut Orderer), why: &str) {
     let load = Load::start(&network, &all, 4, 1);
     let mut probes = Books::new();
     let mut times = Vec::new();
-    for number in 0..ENDS {
-        load.progress(100).await;
+    for number in 0..tier::scale(2, 3) {
         let leader = network.leader(&all).await;
+        // A leader transfers leadership only to a follower that it counts as active.
+        let active = format!("consensus_etcdraft_active_nodes{{channel=\"{CHANNEL}\"}}");
+        until("the leader counts three active nodes", async || {
+            (network.orderers[leader].metric(&active).await == Some(3)).then_some(())
+        })
+        .await;
+        load.progress(100).await;
         let survivor = (leader + 1) % 3;
         let told = |survivor: &Orderer| survivor.log().matches(why).count();
         let before = told(&network.orderers[survivor]);
@@ -71,7 +72,7 @@ async fn takeovers(end: impl AsyncFn(&mut Orderer), why: &str) {
                 break;
             }
             assert!(begin.elapsed() < PATIENCE, "nobody serves");
-            sleep(Duration::from_millis(10)).await;
+            sleep(Duration::from_millis(50)).await;
         }
         times.push(begin.elapsed());
         until(why, async || {
@@ -90,5 +91,9 @@ async fn takeovers(end: impl AsyncFn(&mut Orderer), why: &str) {
         "{times:?}"
     );
     // The machine may be busy; not all of the time.
-    assert!(times.iter().any(|time| *time < TIME_OUT), "{times:?}");
+    let election_timeout = Duration::from_millis(rules.tick * rules.election_tick);
+    assert!(
+        times.iter().any(|time| *time < election_timeout),
+        "{times:?}"
+    );
 }

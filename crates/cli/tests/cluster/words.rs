@@ -1,7 +1,5 @@
 //! What the log says when members are lost, in the words that scripts and Fabric's own test suites wait for.
 
-use quorate_testkit::machine;
-
 use crate::support::network::{Network, Rules};
 use crate::support::until;
 
@@ -31,7 +29,6 @@ async fn says(network: &Network, number: usize, words: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_leader_names_those_that_are_left() {
-    let _machine = machine::shared();
     let all = [0, 1, 2];
     let mut network = talkative(3).await;
     let lost = network.leader(&all).await;
@@ -51,7 +48,6 @@ async fn the_next_leader_names_those_that_are_left() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_two_steps_down_and_says_how_small_the_cluster_is() {
-    let _machine = machine::shared();
     let mut network = talkative(2).await;
     let leader = network.leader(&[0, 1]).await;
     network.orderers[1 - leader].kill();

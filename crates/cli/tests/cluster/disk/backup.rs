@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_testkit::machine;
+use quorate_testkit::tier;
 
 use super::{channel, command, done, serves, text};
 use crate::support::client::Load;
@@ -12,7 +12,6 @@ use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_orderer_comes_back_from_its_backup_without_being_asked_to_join() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -89,7 +88,6 @@ async fn a_lost_orderer_comes_back_from_its_backup_without_being_asked_to_join()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_channel_whose_consenters_have_all_lost_their_logs_goes_on_from_the_longest_ledger() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
@@ -105,7 +103,7 @@ async fn a_channel_whose_consenters_have_all_lost_their_logs_goes_on_from_the_lo
     for number in all {
         network.run(number).await;
     }
-    tokio::time::sleep(4 * Rules::default().takeover()).await;
+    tokio::time::sleep(tier::scale(1, 4) * Rules::default().takeover()).await;
     let mut longest = (0, 0);
     for number in all {
         let status = command(&network.orderers[number], &["status"]);
@@ -176,7 +174,6 @@ async fn a_channel_whose_consenters_have_all_lost_their_logs_goes_on_from_the_lo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_orderer_alone_goes_on_without_its_log() {
-    let _machine = machine::shared();
     let mut network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 4, 56);
@@ -214,14 +211,13 @@ async fn one_orderer_alone_goes_on_without_its_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_of_another_history_is_refused() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 52);
     load.progress(50).await;
     load.stop().await;
-    network.level(&all).await;
+    let backup_height = network.level(&all).await;
     let (backup, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (from, other) = (text(backup.path()), text(other.path()));
     done(&network.orderers[0], &["backup", "--to", from]);
@@ -253,7 +249,10 @@ async fn a_backup_of_another_history_is_refused() {
     .await;
     network.run(0).await;
     let load = Load::start(&network, &all, 4, 53);
-    load.progress(100).await;
+    // Only a chain that is at least as long as the backup differs from it as a fork.
+    while network.level(&all).await <= backup_height {
+        load.progress(100).await;
+    }
     done(&network.orderers[1], &["backup", "--to", other]);
 
     network.orderers[0].kill();
@@ -281,12 +280,11 @@ async fn a_backup_of_another_history_is_refused() {
 /// All have lost their logs, and two their ledgers as well: these begin the channel again without what the third one has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_orderer_with_another_history_than_the_others_says_so_and_joins_them_again() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let (all, others, forked) = ([0, 1, 2], [0, 1], 2);
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 58);
-    load.progress(60).await;
+    load.order(tier::scale(20, 60)).await;
     load.stop().await;
     network.level(&all).await;
     for number in all {

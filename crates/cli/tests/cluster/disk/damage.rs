@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_testkit::machine;
+use quorate_testkit::tier;
 
 use super::{block_file, chain, command, done, rot, rot_end, segment, serves, text};
 use crate::support::client::Load;
@@ -12,12 +12,13 @@ use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bit_that_flips_in_an_old_block_is_found_and_mended_from_a_backup() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 31);
-    load.progress(300).await;
+    // Enough that the middle of the block file is behind the genesis block.
+    load.order(tier::scale(30, 300)).await;
+    network.level(&all).await;
     let rotten = (leader + 1) % 3;
     let said = done(&network.orderers[rotten], &["verify"]);
     assert!(said.contains("intact"), "{said}");
@@ -96,12 +97,12 @@ async fn a_bit_that_flips_in_an_old_block_is_found_and_mended_from_a_backup() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bit_that_flips_in_the_newest_block_keeps_one_channel_from_starting_until_it_is_joined_again()
  {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 32);
     load.progress(100).await;
+    network.level(&all).await;
     let rotten = (leader + 1) % 3;
     network.orderers[rotten].stop().await;
     let file = block_file(&network.orderers[rotten], 0);
@@ -155,11 +156,10 @@ async fn a_bit_that_flips_in_the_newest_block_keeps_one_channel_from_starting_un
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotten_index_mends_itself() {
-    let _machine = machine::shared();
     let mut network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 4, 33);
-    load.progress(300).await;
+    load.order(tier::scale(30, 300)).await;
     let index = chain(&network.orderers[0]).join("index.quorate");
     for (numerator, denominator) in [(1, 3), (2, 3), (1, 1000)] {
         network.orderers[0].kill();
@@ -177,12 +177,12 @@ async fn a_rotten_index_mends_itself() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotten_consensus_log_is_refused_and_can_be_moved_away() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 34);
-    load.progress(150).await;
+    load.order(tier::scale(20, 150)).await;
+    network.level(&all).await;
     let rotten = (leader + 1) % 3;
     network.orderers[rotten].kill();
     let file = segment(&network.orderers[rotten], true);

@@ -1,17 +1,18 @@
 //! Disks that are full.
 //!
-//! A small file system in memory is one, where the tests may mount it. A limit on the length of files does for the rest, which
-//! want either the log or the ledger to fail: writes beyond it fail.
+//! The default tier limits the size of an orderer's files, so that writes to the WAL or to the ledger fail. The full tier also
+//! fills a small tmpfs, which needs permission to mount.
 
 use std::fs;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
-use quorate_testkit::machine;
+use quorate_testkit::tier;
+use tokio::time::sleep;
 
 use super::{block_file, command, segment};
-use crate::support::client::{Answer, Load, transaction};
+use crate::support::client::{Books, Load, transaction};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::until;
@@ -21,7 +22,6 @@ const LIMIT: u64 = 600;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_consensus_log_has_no_room_gives_way_and_comes_back_with_room() {
-    let _machine = machine::shared();
     // Every block goes into the log twice, as an entry and in a snapshot: it is longer than the ledger.
     let rules = Rules {
         snapshot_bytes: 1,
@@ -39,13 +39,19 @@ async fn a_leader_whose_consensus_log_has_no_room_gives_way_and_comes_back_with_
         / 1024;
     network.orderers[full].limit_files(Some(used + LIMIT));
     network.run(full).await;
-    until("the disk is full", async || {
-        network.orderers[full]
+    let line = network.orderers[(full + 1) % 3].line();
+    let mut books = Books::new();
+    for number in 0.. {
+        assert!(number < 200, "the disk is not full");
+        books.extend(line.fill(number..number + 1, 70_000, &network.admin).await);
+        if network.orderers[full]
             .log()
             .contains("the log cannot be written any more")
-            .then_some(())
-    })
-    .await;
+        {
+            break;
+        }
+        sleep(Duration::from_millis(50)).await;
+    }
     load.progress(100).await;
     let log = network.orderers[full].log();
     assert!(
@@ -67,25 +73,20 @@ async fn a_leader_whose_consensus_log_has_no_room_gives_way_and_comes_back_with_
     network.orderers[full].limit_files(None);
     network.run(full).await;
     network.level(&all).await;
-    let books = load.stop().await;
+    books.extend(load.stop().await);
     judge(&network, &all, &books).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_ledger_that_has_no_room_stops_its_channel_and_says_so() {
-    let _machine = machine::shared();
     let mut network = Network::start(4, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     // A ledger that is longer than any segment of the log will be.
     let line = network.orderers[leader].line();
-    let mut books = Vec::new();
-    for number in 0..30 {
-        let words = format!("{number} {}", "x".repeat(100_000));
-        let answer = line.submit(transaction(&words, &network.admin)).await;
-        answer.unwrap();
-        books.push((words, Answer::Acknowledged));
-    }
+    let mut books = line
+        .fill(0..tier::scale(15, 30), 100_000, &network.admin)
+        .await;
     network.level(&all).await;
     // Who follows stops as well, and whoever watches over it sees that.
     network.orderers[3].limit_files(Some(LIMIT));
@@ -103,12 +104,12 @@ async fn a_ledger_that_has_no_room_stops_its_channel_and_says_so() {
     network.orderers[full].limit_files(Some(used + 20));
     network.run(full).await;
     let load = Load::start(&network, &all, 4, 42);
-    until("the disk is full", async || {
+    load.at_high_rate(until("the disk is full", async || {
         network.orderers[full]
             .log()
             .contains("The ledger cannot be written any more")
             .then_some(())
-    })
+    }))
     .await;
     load.progress(50).await;
     let described = until("the channel has failed", async || {
@@ -152,28 +153,32 @@ async fn a_ledger_that_has_no_room_stops_its_channel_and_says_so() {
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts one of so many MiB; in words why that cannot be done here.
-    fn mount(place: &Path, mebibytes: u32) -> Result<Self, String> {
+    /// Mounts a tmpfs of this size.
+    fn mount(place: &Path, mebibytes: u32) -> Self {
         fs::create_dir_all(place).unwrap();
         let size = format!("size={mebibytes}m");
-        mount(&["-t", "tmpfs", "-o", &size, "tmpfs"], place)?;
-        Ok(Self(place.to_owned()))
+        mount(&["-t", "tmpfs", "-o", &size, "tmpfs"], place);
+        Self(place.to_owned())
     }
 
     /// Gives it more room.
     fn grow(&self, mebibytes: u32) {
         let size = format!("remount,size={mebibytes}m");
-        mount(&["-o", &size], &self.0).unwrap();
+        mount(&["-o", &size], &self.0);
     }
 }
 
-fn mount(options: &[&str], place: &Path) -> Result<(), String> {
-    let output = Command::new("mount").args(options).arg(place).output();
-    let output = output.map_err(|error| error.to_string())?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(String::from_utf8_lossy(&output.stderr).into_owned())
+fn mount(options: &[&str], place: &Path) {
+    let output = Command::new("mount")
+        .args(options)
+        .arg(place)
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "this test needs permission to mount a tmpfs; run it as root: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 impl Drop for SmallDisk {
@@ -184,22 +189,12 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: needs permission to mount a tmpfs"]
 async fn an_orderer_whose_whole_disk_is_full_gives_way_and_comes_back_with_room() {
-    let _machine = machine::shared();
     let mut network = Network::draw_up(3, 3, &Rules::default(), |_| ()).await;
     let all = [0, 1, 2];
     // Everything of one orderer is on it: log, ledger, snapshots.
-    let small = match SmallDisk::mount(&network.orderers[0].data(""), 6) {
-        Ok(small) => small,
-        Err(reason) => {
-            // Past the test harness, which would keep it to itself.
-            let _ = writeln!(
-                std::io::stderr(),
-                "SKIPPED: no file system can be mounted here, so that no disk is really full: {reason}"
-            );
-            return;
-        }
-    };
+    let small = SmallDisk::mount(&network.orderers[0].data(""), 6);
     for number in all {
         network.run(number).await;
         network.orderers[number].join(&network.genesis).await;
@@ -211,13 +206,7 @@ async fn an_orderer_whose_whole_disk_is_full_gives_way_and_comes_back_with_room(
     let full = "No space left on device";
     for number in 0.. {
         assert!(number < 200, "the disk is not full");
-        let words = format!("{number} {}", "x".repeat(100_000));
-        let answer = line.submit(transaction(&words, &network.admin)).await;
-        let answer = match answer {
-            Ok(()) => Answer::Acknowledged,
-            Err(_) => Answer::Unknown,
-        };
-        books.push((words, answer));
+        books.extend(line.fill(number..number + 1, 100_000, &network.admin).await);
         if network.orderers[0].log().contains(full) {
             break;
         }

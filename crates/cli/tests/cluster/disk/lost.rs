@@ -5,19 +5,20 @@ use std::ops::Range;
 
 use prost::Message as _;
 use quorate_testkit::folder;
-use quorate_testkit::machine;
+use quorate_testkit::tier;
 use tokio::time::sleep;
 
 use super::{command, serves};
-use crate::support::client::{Answer, Books, Load, transaction};
+use crate::support::client::{Books, Load};
 use crate::support::judge::judge;
 use crate::support::network::{CHANNEL, Network, Rules};
 use crate::support::switch::Interruption;
-use crate::support::{Dice, now_micros, until};
+use crate::support::{Dice, until};
+
+const BUFFER: &str = "GENERAL_CLUSTER_REPLICATIONBUFFERSIZE";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_disk_is_filled_by_joining_again() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -50,8 +51,8 @@ async fn a_wiped_disk_is_filled_by_joining_again() {
 /// to it that it has forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_comes_back_old_is_put_right_by_the_leader() {
-    let _machine = machine::shared();
-    let mut network = Network::start(3, 3, &Rules::default()).await;
+    // The leader is alone for a moment. If it stepped down, it would forget what the old disk had acknowledged.
+    let mut network = Network::start(3, 3, &Rules::stable_leader()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 22);
@@ -88,7 +89,6 @@ async fn a_disk_that_comes_back_old_is_put_right_by_the_leader() {
 /// that it has forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_disk_without_its_log_elects_nobody_while_those_who_know_are_away() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
@@ -110,7 +110,7 @@ async fn an_old_disk_without_its_log_elects_nobody_while_those_who_know_are_away
     network.run(old).await;
     network.run(other).await;
     let before = load.acknowledged();
-    sleep(4 * Rules::default().takeover()).await;
+    sleep(tier::scale(1, 4) * Rules::default().takeover()).await;
     assert_eq!(
         load.acknowledged(),
         before,
@@ -134,7 +134,6 @@ async fn an_old_disk_without_its_log_elects_nobody_while_those_who_know_are_away
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_folders_and_logs_that_are_gone_do_no_harm() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
@@ -172,38 +171,29 @@ async fn snapshot_folders_and_logs_that_are_gone_do_no_harm() {
 
 /// Submits transactions with these numbers, one after the other, of which each is enough for a block of its own.
 async fn fill(network: &Network, through: usize, numbers: Range<usize>) -> Books {
-    const BYTES: usize = 70_000;
     let line = network.orderers[through].line();
-    let mut books = Books::new();
-    for number in numbers {
-        let words = format!("{number} {}", "m".repeat(BYTES));
-        let answer = match line.submit(transaction(&words, &network.admin)).await {
-            Ok(()) => Answer::Acknowledged,
-            Err(_) => Answer::Unknown,
-        };
-        books.push((words, answer));
-    }
-    books
+    line.fill(numbers, 70_000, &network.admin).await
 }
 
 /// Blocks that are missing are handed over in pieces, each of which has to follow the one before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consenter_that_has_missed_hundreds_of_blocks_fetches_them() {
-    const MISSED: usize = 250;
-    const AGAIN: usize = 60;
-    const KILLS: usize = 5;
-    let _machine = machine::shared();
+    let (missed, again, kills) = tier::scale((16, 8, 2), (250, 60, 5));
     // The log keeps the last blocks only.
     let rules = Rules {
         snapshot_bytes: 1,
-        ..Rules::default()
+        ..Rules::stable_leader()
     };
     let mut network = Network::start(3, 3, &rules).await;
     let all = [0, 1, 2];
     let leader = network.leader(&all).await;
     let away = (leader + 1) % 3;
     network.orderers[away].kill();
-    let mut books = fill(&network, leader, 0..MISSED).await;
+    if !tier::is_full() {
+        // A small buffer splits even a few blocks into several batches.
+        network.orderers[away].set(BUFFER, "256 KB");
+    }
+    let mut books = fill(&network, leader, 0..missed).await;
     network.run(away).await;
     network.level(&all).await;
     let log = network.orderers[away].log();
@@ -213,17 +203,19 @@ async fn a_consenter_that_has_missed_hundreds_of_blocks_fetches_them() {
         let folder = network.orderers[number].data("snap").join(folder);
         fs::read_dir(folder).unwrap().count()
     };
-    assert_eq!((count(leader, CHANNEL), count(away, CHANNEL)), (5, 1));
+    until(
+        "the leader has five snapshot files and the follower has one",
+        async || ((count(leader, CHANNEL), count(away, CHANNEL)) == (5, 1)).then_some(()),
+    )
+    .await;
     assert_eq!((count(leader, ""), count(away, "")), (1, 1));
     serves(&network, away).await;
 
     // Killed on its way, it goes on where it was.
     network.orderers[away].kill();
-    books.extend(fill(&network, leader, MISSED..MISSED + AGAIN).await);
-    let seed = now_micros().unsigned_abs();
-    println!("moments from the seed {seed}");
-    let mut dice = Dice::new(seed);
-    for _ in 0..KILLS {
+    books.extend(fill(&network, leader, missed..missed + again).await);
+    let mut dice = Dice::new(tier::seed());
+    for _ in 0..kills {
         network.run(away).await;
         sleep(dice.millis(100)).await;
         network.orderers[away].kill();
@@ -236,16 +228,13 @@ async fn a_consenter_that_has_missed_hundreds_of_blocks_fetches_them() {
 /// Somebody who joins, and is killed again and again before it has all blocks. On its way it tells how far it is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_newcomer_that_is_killed_on_its_way_goes_on_where_it_was() {
-    const BLOCKS: usize = 300;
-    const KILLS: usize = 12;
-    const BUFFER: &str = "GENERAL_CLUSTER_REPLICATIONBUFFERSIZE";
-    let _machine = machine::shared();
+    let (blocks, kills) = tier::scale((60, 3), (300, 12));
     let mut network = Network::start(2, 1, &Rules::default()).await;
     network.leader(&[0]).await;
-    let books = fill(&network, 0, 0..BLOCKS).await;
+    let books = fill(&network, 0, 0..blocks).await;
     let wanted = network.orderers[0].height().await;
 
-    // At first slowly, and block by block: it takes twenty seconds for all of them, so that there is time to look.
+    // At first slowly, and block by block: 14 blocks per second leave time to observe the progress.
     network.switch.part([1], Interruption::Slow);
     network.orderers[1].set(BUFFER, "64 KB");
     network.run(1).await;
@@ -255,6 +244,8 @@ async fn a_newcomer_that_is_killed_on_its_way_goes_on_where_it_was() {
         newcomer.describe().await?.replication
     })
     .await;
+    // Freeze the transfer, so that it cannot finish before the checks below.
+    network.switch.part([1], Interruption::Silent);
     assert!(
         shown.height < wanted && shown.target >= wanted,
         "{shown:?} of {wanted}"
@@ -270,11 +261,9 @@ async fn a_newcomer_that_is_killed_on_its_way_goes_on_where_it_was() {
     network.switch.heal();
     network.run(1).await;
 
-    let seed = now_micros().unsigned_abs();
-    println!("moments from the seed {seed}");
-    let mut dice = Dice::new(seed);
+    let mut dice = Dice::new(tier::seed());
     let mut heights = vec![shown.height];
-    for _ in 1..KILLS {
+    for _ in 1..kills {
         sleep(dice.millis(60)).await;
         heights.push(network.orderers[1].height().await);
         network.orderers[1].kill();

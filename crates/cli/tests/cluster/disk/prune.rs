@@ -1,39 +1,34 @@
 //! Old blocks that were moved to an archive.
 
 use std::fs;
-
-use quorate_testkit::machine;
+use std::path::Path;
 
 use super::{block_file, chain, command, done, serves, text};
-use crate::support::client::{Answer, Books, Load, transaction};
+use crate::support::client::{Books, Load};
 use crate::support::judge::judge;
 use crate::support::network::{Network, Rules};
 
 /// One envelope of nearly 1 MB makes a block of its own; so many fill more than one block file of 64 MiB.
 const ENVELOPES: usize = 80;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_blocks_go_to_the_archive_and_the_channel_goes_on() {
-    let _machine = machine::shared();
+/// Starts `count` orderers and fills the first block file of each.
+async fn filled_network(count: usize) -> (Network, Books) {
     let rules = Rules {
         snapshot_bytes: 4_000_000,
         ..Rules::default()
     };
-    let mut network = Network::start(3, 3, &rules).await;
-    let all = [0, 1, 2];
-    let leader = network.leader(&all).await;
-    let line = network.orderers[leader].line();
-    let mut books = Books::new();
-    for number in 0..ENVELOPES {
-        let words = format!("{number} {}", "x".repeat(900_000));
-        let answer = line.submit(transaction(&words, &network.admin)).await;
-        answer.unwrap();
-        books.push((words, Answer::Acknowledged));
-    }
-    let height = network.level(&all).await;
-    let (pruned, whole) = ((leader + 1) % 3, (leader + 2) % 3);
-    let archive = tempfile::tempdir().unwrap();
-    let to = text(archive.path());
+    let network = Network::start(count, count, &rules).await;
+    let all: Vec<usize> = (0..count).collect();
+    let line = network.orderers[network.leader(&all).await].line();
+    let books = line.fill(0..ENVELOPES, 900_000, &network.admin).await;
+    network.level(&all).await;
+    (network, books)
+}
+
+/// Moves the first block file of the running orderer `pruned` to `archive`, and restarts that orderer.
+async fn prune_running(network: &mut Network, load: &Load, pruned: usize, archive: &Path) {
+    let height = network.orderers[pruned].height().await;
+    let to = text(archive);
     let prune = |orderer: &crate::support::network::Orderer, live: bool, more: &[&str]| {
         let options = orderer.admin_options();
         let mut arguments = vec!["prune", "-c", "books", "--archive", to];
@@ -68,17 +63,11 @@ async fn old_blocks_go_to_the_archive_and_the_channel_goes_on() {
     );
     assert!(block_file(one, 0).exists());
 
-    let load = Load::start(&network, &all, 2, 61);
     let said = prune(one, true, &["--keep-blocks", "5"]);
     assert_eq!(said.code, 0);
     assert!(said.said.contains("1 block file(s)"), "{}", said.said);
     assert!(!block_file(one, 0).exists());
-    assert!(
-        archive
-            .path()
-            .join("chains/books/blockfile_000000")
-            .exists()
-    );
+    assert!(archive.join("chains/books/blockfile_000000").exists());
     // Again, and less.
     for more in [["--keep-blocks", "5"], ["--below", "3"]] {
         let again = prune(one, true, &more);
@@ -101,8 +90,29 @@ async fn old_blocks_go_to_the_archive_and_the_channel_goes_on() {
     // It starts again, stopped ones can be pruned too, and it is elected.
     network.orderers[pruned].kill();
     network.run(pruned).await;
-    serves(&network, pruned).await;
+    serves(network, pruned).await;
     load.progress(30).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_orderer_moves_old_blocks_to_the_archive() {
+    let (mut network, _) = filled_network(1).await;
+    let archive = tempfile::tempdir().unwrap();
+    let load = Load::start(&network, &[0], 2, 61);
+    prune_running(&mut network, &load, 0, archive.path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: writes and verifies a 64 MiB block file many times"]
+async fn old_blocks_go_to_the_archive_and_the_channel_goes_on() {
+    let (mut network, mut books) = filled_network(3).await;
+    let all = [0, 1, 2];
+    let leader = network.leader(&all).await;
+    let (pruned, whole) = ((leader + 1) % 3, (leader + 2) % 3);
+    let archive = tempfile::tempdir().unwrap();
+    let to = text(archive.path());
+    let load = Load::start(&network, &all, 2, 61);
+    prune_running(&mut network, &load, pruned, archive.path()).await;
     network.level(&all).await;
 
     // A lost one finds the orderer that still has everything.

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_testkit::machine;
+use quorate_testkit::tier;
 
 use super::{channel, text};
 use crate::support::client::{Answer, transaction, transaction_in};
@@ -14,8 +14,6 @@ const LIMIT: u64 = 64 << 20;
 const MESSAGE: usize = 900_000;
 /// More than half of what two channels may keep of such a log.
 const RESTING: usize = 12;
-/// Twice as long as the log may be.
-const BUSY: usize = 140;
 
 fn size(folder: &std::path::Path) -> u64 {
     let lengths = fs::read_dir(folder)
@@ -27,7 +25,6 @@ fn size(folder: &std::path::Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_keeps_to_its_size_whatever_channels_ask_for() {
-    let _machine = machine::shared();
     // The channels' own settings would let it grow for ever.
     let rules = Rules {
         snapshot_bytes: 1 << 30,
@@ -68,7 +65,8 @@ async fn the_log_keeps_to_its_size_whatever_channels_ask_for() {
     }
     let log = network.orderers[0].data("wal").join("_log");
     let (mut books, mut longest) = (Vec::new(), 0);
-    for number in 0..BUSY {
+    // With the other channel's messages, more than the limit. In the full tier, twice the limit.
+    for number in 0..tier::scale(70, 140) {
         let words = format!("{number} {}", "b".repeat(MESSAGE));
         let message = transaction(&words, &network.admin);
         let answer = match line.submit(message).await {

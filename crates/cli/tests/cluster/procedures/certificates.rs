@@ -4,9 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_testkit::tier;
 use tokio::time::Instant;
-
-use quorate_testkit::machine;
 
 use super::system_channel::genesis;
 use super::tool::Operator;
@@ -42,7 +41,6 @@ pub(crate) async fn come_back(network: &mut Network, number: usize, next: &Path)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_orderers_certificate_is_rotated_under_load() {
-    let _machine = machine::shared();
     // With Fabric's ticks an election is long enough to be told from the breaks that a busy machine makes.
     let rules = Rules {
         tick: 500,
@@ -50,11 +48,11 @@ async fn every_orderers_certificate_is_rotated_under_load() {
     };
     let mut network = Network::start(3, 3, &rules).await;
     let all = [0, 1, 2];
-    network.leader(&all).await;
+    let leader = network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 31);
     load.progress(100).await;
     let mut silences = Vec::new();
-    for number in all {
+    for number in tier::scale(vec![leader], all.to_vec()) {
         let operator = Operator::of(&network, (number + 1) % 3);
         let address = operator.address(number).to_owned();
         let next = network.next_tls(number);
@@ -112,7 +110,6 @@ async fn every_orderers_certificate_is_rotated_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn between_update_and_restart_a_rotated_consenter_still_counts() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     let rotated = network.leader(&all).await;
@@ -166,7 +163,6 @@ async fn between_update_and_restart_a_rotated_consenter_still_counts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sole_orderer_is_rotated_and_comes_back() {
-    let _machine = machine::shared();
     let mut network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let operator = Operator::of(&network, 0);
@@ -222,7 +218,6 @@ async fn a_sole_orderer_is_rotated_and_comes_back() {
 /// The files were exchanged before the channel was told.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_a_new_certificate_too_early_says_so() {
-    let _machine = machine::shared();
     let mut network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     network.orderers[0].stop().await;
@@ -262,7 +257,6 @@ async fn who_has_a_new_certificate_too_early_says_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_command_rotates_in_every_channel_and_one_takes_it_back() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;

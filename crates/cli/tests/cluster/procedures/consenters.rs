@@ -4,7 +4,6 @@ use std::fs;
 
 use quorate_fabric::config::ChannelConfig;
 use quorate_testkit::folder;
-use quorate_testkit::machine;
 
 use super::tool::Operator;
 use crate::support::client::Load;
@@ -39,7 +38,6 @@ async fn addresses(network: &Network, from: usize) -> (Vec<String>, Vec<String>)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_channel_grows_to_five_and_shrinks_to_three_under_load() {
-    let _machine = machine::shared();
     let mut network = Network::start(5, 3, &Rules::default()).await;
     network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 21);
@@ -110,7 +108,6 @@ async fn a_channel_grows_to_five_and_shrinks_to_three_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_is_added_while_a_consenter_is_down() {
-    let _machine = machine::shared();
     let mut network = Network::start(4, 3, &Rules::default()).await;
     let leader = network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 22);
@@ -207,7 +204,6 @@ async fn nobody_is_added_while_a_consenter_is_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_orderer_that_others_call_elsewhere_than_clients_comes_and_goes_with_both_addresses() {
-    let _machine = machine::shared();
     let mut network = Network::start(4, 3, &Rules::default()).await;
     let old = [0, 1, 2];
     let leader = network.leader(&old).await;
@@ -255,8 +251,8 @@ async fn an_orderer_that_others_call_elsewhere_than_clients_comes_and_goes_with_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; the previous test covers separate listeners"]
 async fn orderers_that_others_call_elsewhere_are_told_apart_on_one_host() {
-    let _machine = machine::shared();
     let mut network = Network::start(5, 3, &Rules::default()).await;
     let old = [0, 1, 2];
     network.leader(&old).await;
@@ -327,7 +323,6 @@ async fn orderers_that_others_call_elsewhere_are_told_apart_on_one_host() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_needs_signatures_of_two_organisations_follows_until_they_are_there() {
-    let _machine = machine::shared();
     let mut network = Network::start(4, 3, &Rules::default()).await;
     network.leader(&[0, 1, 2]).await;
     let operator = Operator::of(&network, 0);
@@ -408,7 +403,6 @@ async fn who_needs_signatures_of_two_organisations_follows_until_they_are_there(
 /// As somebody leaves it who was interrupted right after the request to join.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_a_join_block_only_joins_when_it_starts() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     for newcomer in [1, 2] {
@@ -430,8 +424,8 @@ async fn who_has_a_join_block_only_joins_when_it_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; the previous test covers an interrupted join"]
 async fn who_has_the_first_blocks_only_goes_on_with_the_orderers_of_its_join_block() {
-    let _machine = machine::shared();
     let mut network = Network::start(4, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     // The ledger of somebody who was interrupted after the first block.
@@ -472,8 +466,8 @@ async fn who_has_the_first_blocks_only_goes_on_with_the_orderers_of_its_join_blo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; the next test and `members` cover removal of an absent consenter"]
 async fn a_consenter_that_was_removed_while_it_was_down_comes_back_and_is_added_again() {
-    let _machine = machine::shared();
     let mut network = Network::start(4, 4, &Rules::default()).await;
     let all = [0, 1, 2, 3];
     let leader = network.leader(&all).await;
@@ -547,7 +541,6 @@ async fn a_consenter_that_was_removed_while_it_was_down_comes_back_and_is_added_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_knows_no_consenter_any_more_is_told_of_its_removal_by_a_former_one() {
-    let _machine = machine::shared();
     let mut network = Network::start(4, 3, &Rules::default()).await;
     let leader = network.leader(&[0, 1, 2]).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 26);
@@ -598,8 +591,7 @@ async fn who_knows_no_consenter_any_more_is_told_of_its_removal_by_a_former_one(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_done_to_one_channel_does_not_disturb_another() {
     const OTHER: &str = "other";
-    let _machine = machine::shared();
-    let network = Network::start(3, 3, &Rules::default()).await;
+    let network = Network::start(3, 3, &Rules::stable_leader()).await;
     let all = [0, 1, 2];
     network.leader(&all).await;
     // A second channel of the same orderers, from the same profile.
@@ -678,7 +670,6 @@ async fn what_is_done_to_one_channel_does_not_disturb_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_leader_nothing_is_changed_and_it_is_said_why() {
-    let _machine = machine::shared();
     let mut network = Network::start(3, 3, &Rules::default()).await;
     network.leader(&[0, 1, 2]).await;
     let operator = Operator::of(&network, 0);

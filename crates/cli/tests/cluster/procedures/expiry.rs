@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate_testkit::machine;
+use quorate_testkit::tier;
 
 use super::tool::Operator;
 use crate::support::client::{Load, transaction};
@@ -116,7 +116,6 @@ async fn status(operator: &Operator, orderer: &Orderer) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
-    let _machine = machine::shared();
     let all = [0, 1, 2];
     let mut network = Network::start_with(3, 3, &Rules::default(), |crypto| {
         renew_tls(crypto, 0..3, LIFE);
@@ -160,9 +159,7 @@ async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
     assert!((29 * 86_400..=30 * 86_400).contains(&left), "{left}");
 
     // Nobody has done anything.
-    for number in all {
-        network.orderers[number].stop().await;
-    }
+    network.stop_all().await;
     for number in all {
         restart_at(&mut network, number, AFTER).await;
     }
@@ -188,6 +185,7 @@ async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
         .refused(&["certificate has expired", "--tls-handshake-time-shift"]);
 
     // The way out: expired certificates count once more, each orderer gets its next one, and the exception goes.
+    network.stop_all().await;
     for number in all {
         network.orderers[number].set("GENERAL_TLS_TLSHANDSHAKETIMESHIFT", "48h");
         restart_at(&mut network, number, AFTER).await;
@@ -237,7 +235,6 @@ async fn a_cluster_whose_tls_certificates_have_all_expired_is_brought_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_separate_listeners_whose_certificates_have_all_expired_is_brought_back() {
     const SHIFT: &str = "GENERAL_CLUSTER_TLSHANDSHAKETIMESHIFT";
-    let _machine = machine::shared();
     let all = [0, 1, 2];
     // The log keeps everything: the channel does not name the ports for clients, so nobody could fetch blocks there.
     let rules = Rules {
@@ -282,16 +279,19 @@ async fn a_cluster_with_separate_listeners_whose_certificates_have_all_expired_i
     restart_at(&mut network, 2, AFTER).await;
     network.level(&all).await;
 
-    // Renewed over the same keys; and when all are, the exception goes.
-    renew_tls(&network.path().join("crypto"), 0..3, 2 * LIFE);
-    for round in ["renewed certificates", "no exception any more"] {
-        for number in all {
-            restart_at(&mut network, number, AFTER).await;
-            network.level(&all).await;
-            load.progress(20).await;
-            network.orderers[number].unset(SHIFT);
+    // In the default tier, the test of an expired TLS CA covers renewal.
+    if tier::is_full() {
+        // Renewed over the same keys; and when all are, the exception goes.
+        renew_tls(&network.path().join("crypto"), 0..3, 2 * LIFE);
+        for round in ["renewed certificates", "no exception any more"] {
+            for number in all {
+                restart_at(&mut network, number, AFTER).await;
+                network.level(&all).await;
+                load.progress(20).await;
+                network.orderers[number].unset(SHIFT);
+            }
+            println!("{round}");
         }
-        println!("{round}");
     }
     let books = load.stop().await;
     judge(&network, &all, &books).await;
@@ -331,21 +331,19 @@ fn replace(folder: &Path, former: &[u8], next: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_whose_tls_authority_has_expired_is_brought_back() {
-    let _machine = machine::shared();
-    let all = [0, 1, 2];
-    let mut network = Network::start_with(3, 3, &Rules::default(), |crypto| {
+    let count = tier::scale(1, 3);
+    let all: Vec<usize> = (0..count).collect();
+    let mut network = Network::start_with(count, count, &Rules::default(), |crypto| {
         renew_authority(crypto, LIFE);
-        renew_tls(crypto, 0..3, LIFE);
+        renew_tls(crypto, 0..count, LIFE);
     })
     .await;
     network.leader(&all).await;
     let load = Load::start(&network, &all, 4, 53);
     load.progress(50).await;
 
-    for number in all {
-        network.orderers[number].stop().await;
-    }
-    for number in all {
+    network.stop_all().await;
+    for number in 0..count {
         network.orderers[number].set("GENERAL_TLS_TLSHANDSHAKETIMESHIFT", "48h");
         restart_at(&mut network, number, AFTER).await;
     }
@@ -374,9 +372,9 @@ async fn a_cluster_whose_tls_authority_has_expired_is_brought_back() {
         .channel(&[&give[..], &reach_back, &["--wait"]].concat())
         .await
         .well(&["in force on all consenters that stay"]);
-    renew_tls(&crypto, 0..3, 2 * LIFE);
+    renew_tls(&crypto, 0..count, 2 * LIFE);
     for round in ["renewed certificates", "no exception any more"] {
-        for number in all {
+        for number in 0..count {
             restart_at(&mut network, number, AFTER).await;
             network.orderers[number]
                 .becomes("consenter", "active")
@@ -402,7 +400,6 @@ async fn a_cluster_whose_tls_authority_has_expired_is_brought_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sole_orderer_whose_certificates_have_expired_is_brought_back() {
-    let _machine = machine::shared();
     let mut network = Network::start_with(1, 1, &Rules::default(), |crypto| {
         renew_tls(crypto, 0..1, LIFE);
         renew_identity(crypto, "orderers/orderer0.orderer.test", LIFE);
@@ -479,7 +476,6 @@ async fn a_sole_orderer_whose_certificates_have_expired_is_brought_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_and_administrators_who_have_expired_are_refused_and_have_their_ways() {
-    let _machine = machine::shared();
     let mut network = Network::start_with(1, 1, &Rules::default(), |crypto| {
         renew_identity(crypto, "users/Admin@orderer.test", LIFE);
     })

@@ -2,8 +2,6 @@
 
 use std::fs;
 
-use quorate_testkit::machine;
-
 use super::system_channel::genesis;
 use super::tool::Operator;
 use crate::support::client::{Load, transaction};
@@ -13,7 +11,6 @@ use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_are_changed_by_options_and_by_a_file() {
-    let _machine = machine::shared();
     let network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let operator = Operator::of(&network, 0);
@@ -163,7 +160,6 @@ async fn settings_are_changed_by_options_and_by_a_file() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_ticks_come_with_a_restart_of_one_orderer_after_the_other() {
     const FORMER: &str = "In this channel an election begins after 900ms";
-    let _machine = machine::shared();
     // A little less than is advisable, so that the log tells which ticks an orderer has.
     let rules = Rules {
         tick: 90,
@@ -202,7 +198,6 @@ async fn other_ticks_come_with_a_restart_of_one_orderer_after_the_other() {
 async fn a_channel_whose_ticks_allow_no_leader_is_brought_back() {
     const OVERRIDE: &str = "CONSENSUS_TICKINTERVALOVERRIDE";
     const DANGER: &str = "In this channel an election begins after";
-    let _machine = machine::shared();
     // With few ticks to an election the one under the override does not take long.
     let rules = Rules {
         tick: 200,
@@ -235,9 +230,7 @@ async fn a_channel_whose_ticks_allow_no_leader_is_brought_back() {
         .refused(&["a channel without a leader cannot be changed"]);
 
     // The way out: the orderers' own ticks, other ones for the channel, and the exception goes.
-    for number in all {
-        network.orderers[number].stop().await;
-    }
+    network.stop_all().await;
     for number in all {
         network.orderers[number].set(OVERRIDE, "500ms");
         network.run(number).await;
@@ -263,7 +256,6 @@ async fn a_channel_whose_ticks_allow_no_leader_is_brought_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_update_travels_from_organisation_to_organisation() {
-    let _machine = machine::shared();
     let network = Network::start(1, 1, &Rules::default()).await;
     network.leader(&[0]).await;
     let load = Load::start(&network, &[0], 2, 41);
@@ -386,7 +378,6 @@ async fn an_update_travels_from_organisation_to_organisation() {
 /// As where something before them ends TLS. Blocks are fetched there as well.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_do_without_tls_where_orderers_have_a_listener_of_their_own() {
-    let _machine = machine::shared();
     let mut network = Network::draw_up(4, 3, &Rules::default(), |_| ()).await;
     let configtx = network.path().join("configtx.yaml");
     let mut profile = fs::read_to_string(&configtx).unwrap();

@@ -9,7 +9,6 @@ use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{
     ChannelHeader, ConfigUpdate, ConfigUpdateEnvelope, HeaderType,
 };
-use quorate_testkit::machine;
 
 use super::certificates::come_back;
 use super::tool::{Ended, Operator};
@@ -120,7 +119,6 @@ async fn admin(operator: &Operator, network: &Network, number: usize, what: &[&s
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_added_to_the_system_channel_gets_the_others_by_itself() {
-    let _machine = machine::shared();
     let mut network = old_network(4, true).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 62);
     load.progress(20).await;
@@ -147,8 +145,8 @@ async fn who_is_added_to_the_system_channel_gets_the_others_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; `system_network` in the orderer tests covers removal and return"]
 async fn who_is_removed_leaves_the_channels_to_others_until_it_is_added_again() {
-    let _machine = machine::shared();
     let mut network = old_network(3, true).await;
     let all = [0, 1, 2];
     let load = Load::start(&network, &all, 4, 63);
@@ -213,7 +211,6 @@ async fn who_is_removed_leaves_the_channels_to_others_until_it_is_added_again() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_started_again_without_its_new_certificate_says_so() {
-    let _machine = machine::shared();
     let mut network = old_network(3, true).await;
     let operator = Operator::of(&network, 0).on(&format!("{SYSTEM},{CHANNEL}"));
     let address = operator.address(2).to_owned();
@@ -247,7 +244,6 @@ async fn who_is_started_again_without_its_new_certificate_says_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_network_leaves_its_system_channel_behind_under_load() {
-    let _machine = machine::shared();
     let mut network = old_network(3, false).await;
     let all = [0, 1, 2];
     let load = Load::start(&network, &all, 4, 61);

@@ -1,6 +1,7 @@
 //! Clients: envelopes in, and what they were told.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,19 +15,25 @@ use quorate_fabric::proto::common::{
 };
 use quorate_orderer::grpc::{AtomicBroadcastClient, DeliverResponse, Position, SeekRequest};
 use quorate_orderer::store::StoredBlock;
+use quorate_testkit::tier;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 
 use super::network::{CHANNEL, Network};
-use super::{Dice, now_micros};
+use super::{Dice, now_micros, until};
 
 /// Longest message that is taken, in bytes.
 const MAX_MESSAGE_BYTES: usize = 100 * 1024 * 1024;
-/// How long a client waits for an answer.
+/// How long a client of a [`Load`] waits for an answer before it tries another orderer.
 const ANSWER: Duration = Duration::from_secs(2);
 /// How long a client rests between two envelopes.
 const PAUSE: Duration = Duration::from_millis(15);
+/// Backoff after an envelope that was not acknowledged.
+const BACKOFF: Duration = Duration::from_millis(100);
+/// Interval between envelopes at [`Rate::Low`].
+const LOW_RATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What becomes of an envelope, as far as its client knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,8 +57,7 @@ impl Line {
             .domain_name("localhost");
         let endpoint = Endpoint::from_shared(format!("https://127.0.0.1:{port}"))
             .and_then(|endpoint| endpoint.tls_config(tls))
-            .unwrap()
-            .connect_timeout(Duration::from_secs(1));
+            .unwrap();
         Self {
             client: AtomicBroadcastClient::new(endpoint.connect_lazy(), MAX_MESSAGE_BYTES),
         }
@@ -65,13 +71,37 @@ impl Line {
             let mut answers = client.broadcast(requests).await?;
             answers.message().await
         };
-        match timeout(ANSWER, work).await {
+        match timeout(super::PATIENCE, work).await {
             Err(_) => Err("no answer".to_owned()),
             Ok(Err(status)) => Err(status.to_string()),
             Ok(Ok(None)) => Err("the call ended".to_owned()),
             Ok(Ok(Some(answer))) if answer.status == Status::Success as i32 => Ok(()),
             Ok(Ok(Some(answer))) => Err(format!("{} {}", answer.status, answer.info)),
         }
+    }
+
+    /// Submits one transaction of `bytes` bytes for each number, in sequence. Above 64 KB each gets its own block.
+    pub(crate) async fn fill(
+        &self,
+        numbers: Range<usize>,
+        bytes: usize,
+        signer: &LocalMsp,
+    ) -> Books {
+        let mut books = Books::new();
+        for number in numbers {
+            // An envelope is never repeated, so a retry during an election needs a new name.
+            until("a large transaction is acknowledged", async || {
+                let name = format!("{number}.{} {}", books.len(), "x".repeat(bytes));
+                let result = self.submit(transaction(&name, signer)).await;
+                let answer = result
+                    .as_ref()
+                    .map_or(Answer::Unknown, |()| Answer::Acknowledged);
+                books.push((name, answer));
+                result.ok()
+            })
+            .await;
+        }
+        books
     }
 
     /// All blocks below `height`.
@@ -181,10 +211,24 @@ pub(crate) fn words(payload: &Payload) -> Option<String> {
 /// What all clients were told.
 pub(crate) type Books = Vec<(String, Answer)>;
 
+/// How fast the clients of a [`Load`] submit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rate {
+    /// Only the first client submits, once per [`LOW_RATE_INTERVAL`].
+    Low,
+    /// Every client has an envelope in flight almost all the time.
+    High,
+    Stopped,
+}
+
 /// Clients that submit, each through an orderer of its choice at a time, until they are stopped. None repeats an envelope.
+///
+/// Ordering is most of a test's CPU time. So in the default tier the rate is high only while the test waits for progress or
+/// is inside [`Load::at_high_rate`]. In the full tier it is always high.
 pub(crate) struct Load {
-    stop: Arc<AtomicBool>,
-    acknowledged: Arc<AtomicU64>,
+    rate: watch::Sender<Rate>,
+    /// When each acknowledged envelope was submitted.
+    acknowledged: watch::Sender<Vec<Instant>>,
     /// Why the last ones were not.
     refusals: Arc<Mutex<Vec<String>>>,
     clients: Vec<JoinHandle<Books>>,
@@ -192,88 +236,120 @@ pub(crate) struct Load {
 
 impl Load {
     pub(crate) fn start(network: &Network, among: &[usize], clients: usize, seed: u64) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        let acknowledged = Arc::new(AtomicU64::new(0));
+        let rate = watch::Sender::new(tier::scale(Rate::Low, Rate::High));
+        let acknowledged = watch::Sender::new(Vec::new());
         let refusals = Arc::new(Mutex::new(Vec::new()));
         let lines: Vec<Line> = among
             .iter()
             .map(|number| network.orderers[*number].line())
             .collect();
         let start = |client: usize| {
-            let (stop, acknowledged) = (stop.clone(), acknowledged.clone());
+            let (mut rate, acknowledged) = (rate.subscribe(), acknowledged.clone());
             let refusals = refusals.clone();
             let (lines, signer) = (lines.clone(), network.admin.clone());
             let mut dice = Dice::new(seed ^ (client as u64) << 32);
             tokio::spawn(async move {
                 let mut books = Books::new();
                 let mut line = dice.below(lines.len());
-                while !stop.load(Ordering::Relaxed) {
+                while next_turn(&mut rate, client).await {
                     let name = format!("client {client} envelope {} seed {seed}", books.len());
-                    let envelope = transaction(&name, &signer);
-                    let answer = match lines[line].submit(envelope).await {
+                    let submitted = Instant::now();
+                    let result =
+                        timeout(ANSWER, lines[line].submit(transaction(&name, &signer))).await;
+                    match result.unwrap_or_else(|_| Err("no answer".to_owned())) {
                         Ok(()) => {
-                            acknowledged.fetch_add(1, Ordering::Relaxed);
+                            acknowledged.send_modify(|times| times.push(submitted));
                             if dice.below(10) == 0 {
                                 line = dice.below(lines.len());
                             }
-                            Answer::Acknowledged
+                            books.push((name, Answer::Acknowledged));
+                            sleep(PAUSE).await;
                         }
                         Err(reason) => {
                             refusals.lock().unwrap().push(reason);
                             line = dice.below(lines.len());
-                            Answer::Unknown
+                            books.push((name, Answer::Unknown));
+                            sleep(BACKOFF).await;
                         }
-                    };
-                    books.push((name, answer));
-                    sleep(PAUSE).await;
+                    }
                 }
                 books
             })
         };
         Self {
             clients: (0..clients).map(start).collect(),
-            stop,
+            rate,
             acknowledged,
             refusals,
         }
     }
 
     /// How many envelopes were acknowledged.
-    pub(crate) fn acknowledged(&self) -> u64 {
-        self.acknowledged.load(Ordering::Relaxed)
+    pub(crate) fn acknowledged(&self) -> usize {
+        self.acknowledged.borrow().len()
     }
 
-    /// Waits until as many more have been acknowledged; how long that took.
-    pub(crate) async fn progress(&self, more: u64) -> Duration {
+    /// Keeps the rate high while `work` runs.
+    pub(crate) async fn at_high_rate<T>(&self, work: impl Future<Output = T>) -> T {
+        let previous = self.rate.send_replace(Rate::High);
+        let output = work.await;
+        self.rate.send_replace(previous);
+        output
+    }
+
+    /// Checks that the channel orders: waits for `count` new envelopes in the full tier, and for a few in the default tier.
+    pub(crate) async fn progress(&self, count: usize) -> Duration {
+        self.order(tier::scale(count.min(self.clients.len()), count))
+            .await
+    }
+
+    /// Waits until `count` envelopes that were submitted after this call are acknowledged, in either tier. Returns the time taken.
+    pub(crate) async fn order(&self, count: usize) -> Duration {
         let begin = Instant::now();
-        let goal = self.acknowledged() + more;
-        loop {
-            if self.acknowledged() >= goal {
-                return begin.elapsed();
-            }
-            assert!(
-                begin.elapsed() < super::PATIENCE,
-                "{more} more envelopes are not acknowledged within {:?}; the last refusals: {:?}",
-                super::PATIENCE,
-                self.refusals
-                    .lock()
-                    .unwrap()
-                    .iter()
-                    .rev()
-                    .take(10)
-                    .collect::<Vec<_>>()
-            );
-            sleep(Duration::from_millis(5)).await;
-        }
+        let mut acknowledged = self.acknowledged.subscribe();
+        let enough = async {
+            let is_enough =
+                |times: &Vec<Instant>| times.iter().filter(|time| **time >= begin).count() >= count;
+            acknowledged.wait_for(is_enough).await.unwrap();
+        };
+        let result = self.at_high_rate(timeout(super::PATIENCE, enough)).await;
+        assert!(
+            result.is_ok(),
+            "{count} more envelopes are not acknowledged within {:?}; the last refusals: {:?}",
+            super::PATIENCE,
+            self.refusals
+                .lock()
+                .unwrap()
+                .iter()
+                .rev()
+                .take(10)
+                .collect::<Vec<_>>()
+        );
+        begin.elapsed()
+    }
+
+    /// Orders so many blocks that an absent orderer cannot catch up from the Raft log, with the default `Rules`.
+    pub(crate) async fn compact_logs(&self) {
+        // A block has at most one envelope per client. The log keeps four entries before a snapshot.
+        self.order(tier::scale(10 * self.clients.len(), 200)).await;
     }
 
     /// Ends the load.
     pub(crate) async fn stop(self) -> Books {
-        self.stop.store(true, Ordering::Relaxed);
+        self.rate.send_replace(Rate::Stopped);
         let mut books = Books::new();
         for client in self.clients {
             books.extend(client.await.unwrap());
         }
         books
+    }
+}
+
+/// Waits until `client` may submit. Returns false if the load is stopped or dropped.
+async fn next_turn(rate: &mut watch::Receiver<Rate>, client: usize) -> bool {
+    tokio::select! {
+        biased;
+        rate = rate.wait_for(|rate| *rate != Rate::Low) => rate.is_ok_and(|rate| *rate == Rate::High),
+        () = sleep(LOW_RATE_INTERVAL), if client == 0 => true,
     }
 }

@@ -12,15 +12,19 @@ use tokio::time::{Instant, sleep};
 /// How long anything may take before the test gives up.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Waits for a condition.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(30);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(400);
+
+/// Waits for a condition. The poll interval grows with the time waited, because a poll can cost a TLS handshake or a process.
 pub(crate) async fn until<T>(what: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let started = Instant::now();
     loop {
         if let Some(value) = condition().await {
             return value;
         }
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
-        sleep(Duration::from_millis(20)).await;
+        let waited = started.elapsed();
+        assert!(waited < PATIENCE, "not within {PATIENCE:?}: {what}");
+        sleep((waited / 3).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
 }
 
@@ -28,11 +32,6 @@ pub(crate) async fn until<T>(what: &str, mut condition: impl AsyncFnMut() -> Opt
 pub(crate) fn now_micros() -> i64 {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros();
     i64::try_from(now).unwrap()
-}
-
-/// A number from the environment.
-pub(crate) fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
 }
 
 /// Draws from a seed.

@@ -1,7 +1,7 @@
 //! Orderers and the channel that they order.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -19,8 +19,8 @@ use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
 use quorate_orderer::admin_client::{AdminClient, Described};
 use quorate_testkit::clock;
 use quorate_testkit::ports::free_port;
+use quorate_testkit::test_dir::{TestDir, create_log};
 use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -46,6 +46,15 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
+    /// An election timeout that a loaded machine does not reach. A leader that is killed or stopped is still replaced at once,
+    /// but an election after a pause, a partition or a restart of all orderers takes 5 to 10 seconds.
+    pub(crate) fn stable_leader() -> Self {
+        Self {
+            election_tick: 50,
+            ..Self::default()
+        }
+    }
+
     /// A new leader must serve within this time.
     pub(crate) fn takeover(&self) -> Duration {
         Duration::from_millis(2 * self.tick * self.election_tick)
@@ -68,7 +77,7 @@ pub(crate) struct Network {
     pub(crate) orderers: Vec<Orderer>,
     pub(crate) genesis: Bytes,
     pub(crate) admin: Arc<LocalMsp>,
-    directory: TempDir,
+    directory: TestDir,
 }
 
 impl Network {
@@ -86,7 +95,10 @@ impl Network {
     ) -> Self {
         let mut network = Self::draw_up(total, members, rules, prepare).await;
         for number in 0..members {
-            network.run(number).await;
+            network.spawn(number);
+        }
+        for number in 0..members {
+            network.orderers[number].ready().await;
             network.orderers[number].join(&network.genesis).await;
         }
         network
@@ -99,7 +111,7 @@ impl Network {
         rules: &Rules,
         prepare: impl FnOnce(&Path),
     ) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = TestDir::new().unwrap();
         let here = directory.path();
         // Twice as many, for each one's next certificate.
         let hosts: String = (0..2 * total)
@@ -161,6 +173,12 @@ impl Network {
         self.orderers[number].ready().await;
     }
 
+    /// Stops all running orderers concurrently.
+    pub(crate) async fn stop_all(&mut self) {
+        let running = self.orderers.iter_mut().filter(|orderer| orderer.runs());
+        futures::future::join_all(running.map(Orderer::stop)).await;
+    }
+
     /// Starts an orderer.
     pub(crate) fn spawn(&mut self, number: usize) {
         let process = self.orderers[number].spawn();
@@ -188,38 +206,24 @@ impl Network {
 
     /// Waits until all of these have as many blocks as the one with the most has now; that number.
     pub(crate) async fn level(&self, among: &[usize]) -> u64 {
-        let mut highest = 0;
-        for number in among {
-            highest = highest.max(self.orderers[*number].height().await);
-        }
         let mut heights = Vec::new();
-        let deadline = tokio::time::Instant::now() + super::PATIENCE;
-        loop {
-            heights.clear();
-            for number in among {
-                heights.push(self.orderers[*number].height().await);
-            }
-            if heights.iter().all(|height| *height >= highest) {
-                return highest;
-            }
-            assert!(
-                tokio::time::Instant::now() < deadline,
-                "orderers {among:?} do not reach {highest}: {heights:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
+        for number in among {
+            heights.push(self.orderers[*number].height().await);
         }
-    }
-}
-
-impl Drop for Network {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.directory.disable_cleanup(true);
-            println!(
-                "logs and ledgers are in {}",
-                self.directory.path().display()
-            );
+        let highest = *heights.iter().max().unwrap();
+        for (number, _) in among
+            .iter()
+            .zip(heights)
+            .filter(|(_, height)| *height < highest)
+        {
+            let orderer = &self.orderers[*number];
+            until(
+                &format!("orderer{number} has {highest} blocks"),
+                async || (orderer.height().await >= highest).then_some(()),
+            )
+            .await;
         }
+        highest
     }
 }
 
@@ -381,6 +385,7 @@ General:
     DialTimeout: 3s
     RPCTimeout: 2s
     ReplicationRetryTimeout: 500ms
+    ReplicationBackgroundRefreshInterval: 1s
   BootstrapMethod: none
   LocalMSPDir: {msp}
   LocalMSPID: {MSP}
@@ -411,17 +416,7 @@ ChannelParticipation:
 
     fn spawn(&mut self) -> u32 {
         fs::write(self.directory.join("orderer.yaml"), self.configuration()).unwrap();
-        // What a former process said is kept beside it.
-        let log = self.log_file();
-        if let Ok(old) = fs::read(&log) {
-            let mut all = OpenOptions::new()
-                .create(true)
-                .append(true)
-                .open(self.directory.join("log.before"))
-                .unwrap();
-            std::io::Write::write_all(&mut all, &old).unwrap();
-        }
-        let file = File::create(&log).unwrap();
+        let file = create_log(&self.log_file()).unwrap();
         let program = env!("CARGO_BIN_EXE_quorate");
         let mut command = match (&self.program, self.file_limit) {
             (Some(other), _) => Command::new(other),
@@ -493,6 +488,15 @@ ChannelParticipation:
         fs::read_to_string(self.log_file()).unwrap_or_default()
     }
 
+    /// The logs of all its processes, in no particular order.
+    pub(crate) fn all_logs(&self) -> String {
+        let files = fs::read_dir(&self.directory).unwrap().map(Result::unwrap);
+        files
+            .filter(|file| file.file_name().to_string_lossy().starts_with("log"))
+            .map(|file| fs::read_to_string(file.path()).unwrap())
+            .collect()
+    }
+
     pub(crate) fn runs(&self) -> bool {
         self.child.is_some()
     }
@@ -556,7 +560,7 @@ ChannelParticipation:
             alpn: Vec::new(),
         };
         let address = format!("127.0.0.1:{}", self.admin);
-        AdminClient::new(address, Some(tls), Duration::from_secs(10)).unwrap()
+        AdminClient::new(address, Some(tls), Duration::from_secs(30)).unwrap()
     }
 
     /// Joins the channel with this block.
@@ -609,7 +613,7 @@ ChannelParticipation:
         if !self.runs() {
             return None;
         }
-        let asked = timeout(Duration::from_secs(1), self.metrics()).await;
+        let asked = timeout(Duration::from_secs(5), self.metrics()).await;
         let text = asked.ok()?.ok()?;
         let line = text.lines().find_map(|line| line.strip_prefix(metric))?;
         line.trim().parse().ok()
@@ -629,14 +633,7 @@ ChannelParticipation:
         socket.read_to_string(&mut text).await?;
         Ok(text)
     }
-}
 
-/// For the targets `disk` and `procedures`, which have these clusters too.
-#[allow(
-    dead_code,
-    reason = "the target `cluster` looks at no files and no clocks"
-)]
-impl Orderer {
     /// Its next process has this setting: `GENERAL_TLS_…`, as Fabric's variables have it after `ORDERER_`.
     pub(crate) fn set(&mut self, key: &str, value: &str) {
         self.variables

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -74,15 +74,15 @@ impl Switch {
                 let Ok((caller, address)) = listener.accept().await else {
                     continue;
                 };
-                let (rift, processes) = (rift.clone(), processes.clone());
+                let way = Way {
+                    caller: address.port(),
+                    port,
+                    processes: processes.clone(),
+                    from: Arc::default(),
+                    to,
+                    rift: rift.clone(),
+                };
                 tokio::spawn(async move {
-                    let known = processes.lock().unwrap().clone();
-                    let from = tokio::task::spawn_blocking(move || owner(address, &known)).await;
-                    let way = Way {
-                        from: from.ok().flatten(),
-                        to,
-                        rift,
-                    };
                     // An end of a connection is what this is for.
                     let _ = lead(caller, target, way).await;
                 });
@@ -111,12 +111,13 @@ impl Switch {
 }
 
 /// Which of the processes has the socket at the other end.
-fn owner(caller: SocketAddr, processes: &BTreeMap<usize, u32>) -> Option<usize> {
-    let wanted = format!("0100007F:{:04X}", caller.port());
+fn owner(caller: u16, port: u16, processes: &BTreeMap<usize, u32>) -> Option<usize> {
+    // Both ends must match: connections to different destinations can share a local port.
+    let [local, remote] = [caller, port].map(|port| format!("0100007F:{port:04X}"));
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
     let socket = table.lines().find_map(|line| {
         let mut fields = line.split_whitespace();
-        (fields.nth(1)? == wanted).then_some(())?;
+        (fields.nth(1)? == local && fields.next()? == remote).then_some(())?;
         fields.nth(7)
     })?;
     let socket = format!("socket:[{socket}]");
@@ -133,24 +134,42 @@ fn owner(caller: SocketAddr, processes: &BTreeMap<usize, u32>) -> Option<usize> 
 
 #[derive(Clone)]
 struct Way {
-    from: Option<usize>,
+    /// The source port of the connection.
+    caller: u16,
+    /// The switch port that accepted the connection.
+    port: u16,
+    processes: Arc<Mutex<BTreeMap<usize, u32>>>,
+    /// The calling orderer. It is looked up at the first interruption, because reading `/proc/net/tcp` is expensive.
+    from: Arc<OnceCell<Option<usize>>>,
     to: usize,
     rift: watch::Receiver<Rift>,
 }
 
 impl Way {
-    /// Waits while it is silent; whether it is open then.
-    async fn may_pass(&mut self) -> bool {
-        let (from, to) = (self.from, self.to);
-        let settled = self
-            .rift
-            .wait_for(|rift| rift.between(from, to) != Some(Interruption::Silent))
-            .await;
-        settled.is_ok_and(|rift| rift.between(from, to) != Some(Interruption::Cut))
+    /// The interruption that applies to this connection now.
+    async fn interruption(&mut self) -> Option<Interruption> {
+        let rift = self.rift.borrow_and_update().clone();
+        rift.how?;
+        let from = self.from.get_or_init(|| async {
+            let (caller, port) = (self.caller, self.port);
+            let processes = self.processes.lock().unwrap().clone();
+            let lookup = tokio::task::spawn_blocking(move || owner(caller, port, &processes));
+            lookup.await.ok().flatten()
+        });
+        rift.between(*from.await, self.to)
     }
 
-    fn is_slow(&self) -> bool {
-        self.rift.borrow().between(self.from, self.to) == Some(Interruption::Slow)
+    /// Waits while it is silent; whether it is open then.
+    async fn may_pass(&mut self) -> bool {
+        loop {
+            let interruption = self.interruption().await;
+            if interruption != Some(Interruption::Silent) {
+                return interruption != Some(Interruption::Cut);
+            }
+            if self.rift.changed().await.is_err() {
+                return false;
+            }
+        }
     }
 }
 
@@ -186,7 +205,7 @@ async fn carry(
             read = from.read(&mut buffer) => read?,
             _ = way.rift.changed() => continue,
         };
-        if way.is_slow() {
+        if way.interruption().await == Some(Interruption::Slow) {
             sleep(Duration::from_micros(read as u64)).await;
         }
         if !way.may_pass().await {
