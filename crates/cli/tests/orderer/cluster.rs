@@ -1,10 +1,8 @@
 //! Three orderers and a fourth: the setups `three` and `no-leader` of `statuses.json`, every config update, maintenance mode,
 //! and what `Step` answers to callers of all kinds.
 //!
-//! They listen where the recorded channel says, so only one of these tests runs at a time ([`Ports`]). What we do otherwise on
+//! They listen where the recorded channel says, so only one of these tests runs at a time ([`RecordedPorts`]). What we do otherwise on
 //! purpose is in `docs/decisions/0008-unlike-fabrics-orderer.md`.
-
-use std::fs::File;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -12,6 +10,7 @@ use quorate_fabric::block;
 use quorate_orderer::backup::chain_folder;
 use quorate_orderer::grpc::Position;
 use quorate_orderer::store::Walk;
+use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 
 use crate::single::{TIME_WINDOW, none, seek};
@@ -21,21 +20,6 @@ use crate::support::{
 };
 
 const CHANNEL: &str = "fixture";
-
-/// The right to use the recorded ports, among all tests on this machine.
-pub(crate) struct Ports(
-    #[expect(dead_code, reason = "the lock lives as long as the file is open")] File,
-);
-
-impl Ports {
-    pub(crate) async fn take() -> Self {
-        let path = std::env::temp_dir().join("quorate-fixture-ports.lock");
-        let file = File::create(path).unwrap();
-        // Others may need a while for theirs.
-        let lock = tokio::task::spawn_blocking(move || file.lock().map(|()| file));
-        Self(lock.await.unwrap().unwrap())
-    }
-}
 
 fn node(number: usize) -> Node {
     let (key, value) = TIME_WINDOW;
@@ -48,8 +32,9 @@ async fn three() -> Vec<Orderer> {
     for number in 0..3 {
         orderers.push(node(number).start().await);
     }
-    for orderer in &orderers {
-        orderer.join("genesis/fixture.block").await;
+    // The recorded leader joins first, so that no other orderer reaches its election timeout while it waits.
+    for number in [1, 0, 2] {
+        orderers[number].join("genesis/fixture.block").await;
     }
     for orderer in &orderers {
         // The recorded leader: the rule for the first campaign chooses it.
@@ -78,7 +63,7 @@ async fn active(orderer: &Orderer, count: usize) {
 
 #[tokio::test]
 async fn three_orderers_and_then_no_leader_answer_as_recorded() {
-    let _ports = Ports::take().await;
+    let _ports = RecordedPorts::reserve();
     let recorded = fixtures("statuses/statuses.json");
     let mut differences = Differences::new();
     let mut orderers = three().await;
@@ -298,7 +283,7 @@ impl Updates {
 
 #[tokio::test]
 async fn a_cluster_takes_and_refuses_all_config_updates_as_recorded() {
-    let _ports = Ports::take().await;
+    let _ports = RecordedPorts::reserve();
     let recorded = fixtures("config-updates/updates.json");
     let mut updates = Updates {
         orderers: three().await.into_iter().map(Some).collect(),
@@ -370,7 +355,7 @@ async fn step(orderer: &Orderer, case: &Value) -> Option<String> {
 
 #[tokio::test]
 async fn step_answers_as_recorded() {
-    let _ports = Ports::take().await;
+    let _ports = RecordedPorts::reserve();
     let recorded = fixtures("raftpb/step-errors.json");
     let mut orderers = three().await;
     let mut differences = Vec::new();

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_fabric::envelope::sign;
@@ -10,14 +10,14 @@ use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType};
 use quorate_orderer::grpc::Position;
 use quorate_orderer::replication::ChainVerifier;
+use quorate_testkit::tier;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::single::{leads, seek};
-use crate::support::{Line, Node, orderer_admin};
+use crate::support::{Line, Node, orderer_admin, random_delays};
 
 const CHANNEL: &str = "fixture1";
-const ROUNDS: u64 = 4;
 const CLIENTS: usize = 4;
 /// Requests of a client that wait for an answer.
 const IN_FLIGHT: usize = 20;
@@ -79,15 +79,13 @@ async fn client(port: u16, signer: Arc<LocalMsp>, sent: Arc<Mutex<Sent>>) {
 async fn what_was_acknowledged_survives_kills_and_is_there_once() {
     let signer = Arc::new(orderer_admin());
     let sent = Arc::new(Mutex::new(Sent::default()));
-    let seed = SystemTime::UNIX_EPOCH.elapsed().unwrap().subsec_nanos();
-    println!("moments from the seed {seed}");
 
     let node = Node::anywhere(0).with("ORDERER_QUORATE_ACK", "committed");
     let mut orderer = node.start().await;
     orderer.join("genesis/fixture1.block").await;
     leads(&orderer, CHANNEL).await;
     let mut waits = Vec::new();
-    for round in 0..ROUNDS {
+    for delay in random_delays(tier::scale(2, 4), tier::scale(200, 400)) {
         let before = sent.lock().unwrap().acknowledged.len();
         let mut clients = JoinSet::new();
         for _ in 0..CLIENTS {
@@ -97,8 +95,7 @@ async fn what_was_acknowledged_survives_kills_and_is_there_once() {
             (sent.lock().unwrap().acknowledged.len() > before).then_some(())
         })
         .await;
-        let moment = (u64::from(seed) >> (round * 4)) % 400;
-        sleep(Duration::from_millis(moment)).await;
+        sleep(delay).await;
         let node = orderer.kill();
         while clients.join_next().await.is_some() {}
         orderer = node.start().await;

@@ -4,6 +4,8 @@
 //! the process at moments of its own choosing, [`process`] has what can be seen of the process from outside, and
 //! [`measured`] the program's own measurements. What a recording shows and we do otherwise on purpose is named where it
 //! is skipped, and in `docs/decisions`.
+//!
+//! [`hostile`] tests an orderer under attack.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stderr)]
 

@@ -2,10 +2,17 @@
 
 use std::process::Stdio;
 
+use quorate_testkit::test_dir::TestDir;
 use serde_json::Value;
 use tokio::process::Command;
 
+/// Runs a benchmark that starts other processes, and saves their logs.
 async fn bench(arguments: &[&str]) -> Value {
+    let directory = TestDir::new().unwrap();
+    run(&[arguments, &["--dir", directory.path().to_str().unwrap()]].concat()).await
+}
+
+async fn run(arguments: &[&str]) -> Value {
     let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .arg("bench")
         .args(arguments)
@@ -22,7 +29,15 @@ async fn bench(arguments: &[&str]) -> Value {
 
 #[tokio::test]
 async fn messages_in_blocks_are_told_as_shares_of_what_the_machine_can_do() {
-    let report = bench(&["orderer", "--orderers=1", "--seconds=3", "--warmup=0"]).await;
+    let report = bench(&[
+        "orderer",
+        "--orderers=1",
+        "--seconds=3",
+        "--warmup=0",
+        "--rate=100",
+        "--signers=3",
+    ])
+    .await;
     let number = |name: &str| report[name].as_f64().unwrap();
     for share in ["Verification", "Sync", "Tls"] {
         assert!(number(&format!("shareOf{share}Limit")) > 0.0, "{report}");
@@ -35,6 +50,7 @@ async fn messages_in_blocks_are_told_as_shares_of_what_the_machine_can_do() {
 
 /// Every channel is led again after an end in good order and after `kill -9`, or this would not end.
 #[tokio::test]
+#[ignore = "full tier: every `bench orderer` run first measures the machine for 3 s"]
 async fn fifty_channels_are_joined_and_come_back() {
     let report = bench(&[
         "orderer",
@@ -52,14 +68,23 @@ async fn fifty_channels_are_joined_and_come_back() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: every `bench orderer` run first measures the machine for 3 s"]
 async fn a_new_orderer_has_what_was_stored() {
-    let report = bench(&["orderer", "--orderers=1", "--stored=3000", "--block=100"]).await;
+    let report = bench(&[
+        "orderer",
+        "--orderers=1",
+        "--stored=3000",
+        "--block=100",
+        "--signers=3",
+    ])
+    .await;
     assert_eq!(report["messages"], 3000);
     assert!(report["blocks"].as_u64().unwrap() > 30);
     assert!(report["fetchedPerSecond"].as_f64().unwrap() > 0.0);
 }
 
 #[tokio::test]
+#[ignore = "full tier: every `bench orderer` run first measures the machine for 3 s"]
 async fn nothing_acknowledged_is_lost_with_a_leader_that_is_killed() {
     let report = bench(&["orderer", "--kill-leader", "--committed", "--seconds=3"]).await;
     assert_eq!(report["lost"], 0);
@@ -69,7 +94,7 @@ async fn nothing_acknowledged_is_lost_with_a_leader_that_is_killed() {
 /// A request that is refused, or gets no answer, ends it with an error.
 #[tokio::test]
 async fn a_notary_lets_be_spent_what_it_is_asked_for() {
-    let report = bench(&["notary", "--requests=500", "--inputs=4", "--clients=64"]).await;
+    let report = run(&["notary", "--requests=500", "--inputs=4", "--clients=64"]).await;
     assert_eq!(report["requests"], 500);
     let figure = |name: &str| report[name].as_f64().unwrap();
     let states = figure("statesPerSecond") * figure("seconds");

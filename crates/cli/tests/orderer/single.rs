@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use quorate_fabric::envelope::RawEnvelope;
 use quorate_orderer::grpc::{Position, SeekRequest};
+use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 
 use crate::support::replay::{self, Differences, cases, requests};
@@ -234,6 +235,8 @@ async fn time_window(line: &Line) -> Differences {
 
 #[tokio::test]
 async fn a_follower_answers_as_recorded() {
+    // The follower dials the recorded ports, and must not find the cluster of another test there.
+    let _ports = RecordedPorts::reserve();
     let recorded = fixtures("statuses/statuses.json");
     let (key, value) = TIME_WINDOW;
     let orderer = Node::anywhere(3).with(key, value).start().await;

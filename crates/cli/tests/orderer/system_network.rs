@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -20,10 +20,13 @@ use quorate_fabric::proto::orderer::ConsensusType;
 use quorate_orderer::grpc::Position;
 use quorate_orderer::store::StoredBlock;
 use quorate_testkit::ports::free_port;
+use quorate_testkit::tier;
 use tokio::time::sleep;
 
 use crate::single::seek;
-use crate::support::{Delivery, Door, Line, Node, Orderer, bytes, fixture, orderer_admin, until};
+use crate::support::{
+    Delivery, Door, Line, Node, Orderer, bytes, fixture, orderer_admin, random_delays, until,
+};
 use crate::system::fetch;
 
 const SYSTEM: &str = "syschannel";
@@ -31,8 +34,6 @@ const SYSTEM: &str = "syschannel";
 const SNAPSHOT_BYTES: u32 = 10_000;
 /// More entries than a Raft log keeps behind a snapshot, together with those between two snapshots.
 const KEPT_ENTRIES: usize = 15;
-/// How many channels are created while orderers are killed.
-const CREATIONS: usize = 6;
 
 fn org1_admin() -> LocalMsp {
     let folder = fixture("crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp");
@@ -464,21 +465,19 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     assert_eq!(network.same(SYSTEM, &all).await, height + 1);
 
     // One orderer after the other dies in the midst of a creation.
-    let seed = SystemTime::UNIX_EPOCH.elapsed().unwrap().subsec_nanos();
-    println!("moments from the seed {seed}");
-    for round in 0..CREATIONS {
+    let creations = tier::scale(3, 6);
+    for (round, delay) in random_delays(creations, 40).enumerate() {
         let name = format!("round{round}");
         let (dies, asks) = (round % 3, (round + 1) % 3);
         let request = creation(&name, None);
         let line = network.line(asks).await;
         let mut call = line.broadcast().await;
         call.send(request.clone());
-        let moment = u64::from(seed >> (round * 5)) % 40;
-        sleep(Duration::from_millis(moment)).await;
+        sleep(delay).await;
         network.kill(dies);
         let (status, info) = call.answer().await.unwrap_or_default();
         println!(
-            "{name}: orderer{dies} was killed after {moment} ms; the answer was {status} {info}"
+            "{name}: orderer{dies} was killed after {delay:?}; the answer was {status} {info}"
         );
         let others: Vec<usize> = all.into_iter().filter(|number| *number != dies).collect();
         if status != 200 {
@@ -508,7 +507,7 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     for number in all {
         network.run(number).await;
     }
-    let names = (0..CREATIONS).map(|round| format!("round{round}"));
+    let names = (0..creations).map(|round| format!("round{round}"));
     for channel in names.chain(["alpha".to_owned(), SYSTEM.to_owned()]) {
         for number in all {
             network.serves(number, &channel).await;
@@ -521,7 +520,7 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     // One block for each, the first one, and none besides.
     assert_eq!(
         network.orderer(0).height(SYSTEM).await,
-        4 + CREATIONS as u64
+        4 + creations as u64
     );
 }
 
@@ -696,12 +695,9 @@ async fn who_was_away_catches_up_and_the_system_channel_goes_in_the_end() {
         answer.body
     );
     network.kill(3);
-    let seed = SystemTime::UNIX_EPOCH.elapsed().unwrap().subsec_nanos();
-    println!("moments from the seed {seed}");
-    for round in 0..4 {
-        let moment = Duration::from_millis(u64::from(seed >> (round * 6)) % 64 * 4);
+    for delay in random_delays(tier::scale(2, 4), 256) {
         let node = network.nodes[3].take().unwrap();
-        network.nodes[3] = Some(node.dies_after(moment).await);
+        network.nodes[3] = Some(node.dies_after(delay).await);
     }
     network.run(3).await;
     let (system, mut others) = listed(network.orderer(3)).await;

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use quorate_testkit::tier;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
@@ -33,7 +34,7 @@ async fn flood(victim: &Victim, rounds: usize, mut content: impl FnMut(usize) ->
         let mut ignored = [0; 4096];
         while matches!(connection.read(&mut ignored).await, Ok(read) if read > 0) {}
     };
-    let _ = timeout(Duration::from_secs(5), sending).await;
+    let _ = timeout(Duration::from_millis(tier::scale(500, 5_000)), sending).await;
 }
 
 /// Floods until somebody else has been served all the same.

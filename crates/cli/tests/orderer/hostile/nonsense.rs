@@ -3,6 +3,8 @@
 use std::fs;
 
 use quorate_testkit::hostile::{Forger, Shape};
+use quorate_testkit::ports::RecordedPorts;
+use quorate_testkit::tier;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Duration, timeout};
@@ -40,13 +42,21 @@ async fn say(mut to: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin, 
     .await;
 }
 
+/// A victim that is also a consenter of `fixture`. It dials the other consenters, so the test must hold [`RecordedPorts`].
+async fn consenter() -> Victim {
+    let victim = Victim::start().await;
+    victim.orderer().join("genesis/fixture.block").await;
+    victim
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nonsense_on_every_port_harms_nobody() {
-    let victim = Victim::start().await;
+    let _ports = RecordedPorts::reserve();
+    let victim = consenter().await;
     let samples = beginnings();
-    let mut forger = Forger::new(1, Shape::Plain, &samples);
+    let mut forger = Forger::new(tier::seed() + 1, Shape::Plain, &samples);
     let orderer = victim.orderer();
-    for round in 0..40 {
+    for round in 0..tier::scale(10, 40) {
         let mut talks = Vec::new();
         for port in [
             orderer.port(),
@@ -81,15 +91,16 @@ async fn nonsense_on_every_port_harms_nobody() {
 /// A consenter of `fixture` sends what was recorded between orderers, forged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consenter_that_speaks_nonsense_harms_nobody() {
-    let victim = Victim::start().await;
+    let _ports = RecordedPorts::reserve();
+    let victim = consenter().await;
     let mut files: Vec<_> = fs::read_dir(fixture("raftpb/captured"))
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .collect();
     files.sort();
     let samples: Vec<Vec<u8>> = files.iter().map(|file| fs::read(file).unwrap()).collect();
-    let mut forger = Forger::new(2, Shape::Protobuf, &samples);
-    for number in 0..40 {
+    let mut forger = Forger::new(tier::seed() + 2, Shape::Protobuf, &samples);
+    for number in 0..tier::scale(10, 40) {
         let identity = Identity::orderer(1 + number % 2);
         let line = Line::open(victim.orderer().port(), Some(&identity))
             .await

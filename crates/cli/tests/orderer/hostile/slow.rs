@@ -1,10 +1,11 @@
 //! Clients that are slow, silent or many.
 
-use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
+use quorate_orderer::listener::MAX_PENDING_HANDSHAKES;
+use quorate_testkit::tier;
 use socket2::SockRef;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
@@ -96,7 +97,7 @@ async fn clients_that_send_a_byte_a_second_keep_nobody_waiting() {
             plain.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
         }
     }
-    for byte in &out[..4] {
+    for byte in &out[..tier::scale(2, 4)] {
         for connection in &mut slow {
             connection.write_all(&[*byte]).await.unwrap();
             connection.flush().await.unwrap();
@@ -125,35 +126,31 @@ async fn handshakes_that_never_end_give_way_to_others() {
         victim.orderer().operations_port(),
     ] {
         let mut held = Vec::new();
-        for _ in 0..1_500 {
+        for _ in 0..tier::scale(MAX_PENDING_HANDSHAKES + 100, 1_500) {
             let mut connection = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
             let _ = connection.write_all(&hello).await;
             held.push(connection);
         }
-        victim.serves_others("1500 handshakes do not go on").await;
+        victim.serves_others("many handshakes are incomplete").await;
     }
     victim.is_unharmed(200 * 1024);
     victim.stops().await;
 }
 
-/// Ten thousand connections that say nothing after their first words.
+/// Connections that send the HTTP/2 preface and then nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_idle_connections_leave_room_for_others() {
-    const MANY: usize = 10_000;
-    let files = open_files();
-    if files < MANY as u64 + 1_000 {
-        // Past the test harness, which would keep it to itself.
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: this machine permits {files} open files, too few for {MANY} connections; raise the hard limit"
-        );
-        return;
-    }
+async fn idle_connections_leave_room_for_others() {
+    let (count, limit_mib) = tier::scale((MAX_PENDING_HANDSHAKES + 50, 200), (10_000, 900));
+    let (limit, needed) = (open_files(), count as u64 + 400);
+    assert!(
+        limit >= needed,
+        "this test needs {needed} file descriptors, but the hard limit is {limit}"
+    );
     let victim = Victim::start().await;
     let started = std::time::Instant::now();
     let connector = crate::support::connector(None, &[b"h2"]);
     let port = victim.orderer().port();
-    let held: Vec<_> = stream::iter(0..MANY)
+    let held: Vec<_> = stream::iter(0..count)
         .map(|_| async {
             let socket = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
             let name = rustls::pki_types::ServerName::try_from("localhost").unwrap();
@@ -165,9 +162,9 @@ async fn ten_thousand_idle_connections_leave_room_for_others() {
         .buffer_unordered(AT_ONCE)
         .collect()
         .await;
-    eprintln!("{MANY} connections in {:?}", started.elapsed());
-    victim.serves_others("10,000 connections are idle").await;
-    victim.is_unharmed(900 * 1024);
+    eprintln!("{count} connections in {:?}", started.elapsed());
+    victim.serves_others("many connections are idle").await;
+    victim.is_unharmed(limit_mib * 1024);
     drop(held);
     victim.serves_others("the idle ones are gone").await;
     victim.stops().await;

@@ -15,7 +15,7 @@ const PATIENCE: Duration = Duration::from_secs(90);
 /// A good transaction on `fixture1`; nobody minds the same one twice.
 pub(crate) const TRANSACTION: &str = "statuses/requests/b-ok-endorser-client.pb";
 
-/// One orderer that serves the channel `fixture1` alone, and belongs to `fixture`.
+/// One orderer that serves the channel `fixture1` alone.
 pub(crate) struct Victim {
     orderer: Orderer,
 }
@@ -29,7 +29,6 @@ impl Victim {
             .with("ORDERER_GENERAL_MAXRECVMSGSIZE", "1048576");
         let orderer = node.start().await;
         orderer.join("genesis/fixture1.block").await;
-        orderer.join("genesis/fixture.block").await;
         orderer
             .says("Raft leader changed: 0 -> 1 channel=fixture1 ")
             .await;

@@ -1,14 +1,14 @@
 //! An orderer: its directory, its orderer.yaml and its process.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use quorate_testkit::ports::free_port;
+use quorate_testkit::test_dir::{TestDir, create_log};
 use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
 
 use super::{Door, Identity, fixture, until};
 
@@ -16,7 +16,7 @@ use super::{Door, Identity, fixture, until};
 const READY: &str = "Beginning to serve requests";
 
 /// The file for standard output. Nothing comes there: scripts read the log from standard error.
-const OUTPUT: &str = "output";
+const OUTPUT: &str = "stdout.log";
 
 /// The ports of consenters in the recorded channels: orderer0 listens at the first, orderer1 at the second.
 const FIRST_PORT: u16 = 21050;
@@ -25,7 +25,7 @@ const PORTS_PER_ORDERER: u16 = 10;
 /// An orderer that does not run yet, or not any more: the directory stays.
 pub(crate) struct Node {
     number: usize,
-    directory: TempDir,
+    directory: TestDir,
     general: u16,
     admin: u16,
     operations: u16,
@@ -39,7 +39,7 @@ impl Node {
         Self::at(number, free_port(), free_port(), free_port())
     }
 
-    /// Orderer `number` where the recorded channels say that it listens. See [`super::ports`].
+    /// Orderer `number` where the recorded channels say that it listens. The test must hold `RecordedPorts`.
     pub(crate) fn recorded(number: usize) -> Self {
         let general = FIRST_PORT + PORTS_PER_ORDERER * u16::try_from(number).unwrap();
         Self::at(number, general, general + 4, general + 3)
@@ -49,7 +49,7 @@ impl Node {
         let tls = Self::folder_of(number).join("tls");
         Self {
             number,
-            directory: tempfile::tempdir().unwrap(),
+            directory: TestDir::new().unwrap(),
             general,
             admin,
             operations,
@@ -127,6 +127,8 @@ General:
     ClientCertificate: {certificate}
     ClientPrivateKey: {key}
     RootCAs: [{roots}]
+    ReplicationRetryTimeout: 500ms
+    ReplicationBackgroundRefreshInterval: 1s
   BootstrapMethod: none
   LocalMSPDir: {msp}
   LocalMSPID: OrdererOrgMSP
@@ -196,13 +198,13 @@ ChannelParticipation:
         if !program.exists() {
             symlink(env!("CARGO_BIN_EXE_quorate"), &program).unwrap();
         }
-        let log = self.path().join("log");
+        let log = self.path().join(format!("orderer{}.log", self.number));
         let child = Command::new(program)
             .env("FABRIC_CFG_PATH", self.path())
             .envs(self.overrides.iter().map(|(key, value)| (key, value)))
             .stdin(Stdio::null())
-            .stdout(File::create(self.path().join(OUTPUT)).unwrap())
-            .stderr(File::create(&log).unwrap())
+            .stdout(create_log(&self.path().join(OUTPUT)).unwrap())
+            .stderr(create_log(&log).unwrap())
             .spawn()
             .unwrap();
         Orderer {
@@ -325,8 +327,5 @@ impl Drop for Orderer {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("--- the orderer's log\n{}", self.log());
-        }
     }
 }
