@@ -164,6 +164,13 @@ fn all(report: &Report<'_>, root: &Section<'_>) -> Options {
             listen_address: section.text_or("ListenAddress", &Admin::default().listen_address),
             tls: tls(section.section("TLS")),
         };
+        // Fabric refuses this too. The admin API has no other authentication, so TLS alone would only look like protection.
+        if admin.tls.enabled && !admin.tls.client_auth_required {
+            section.refuse(
+                "TLS.ClientAuthRequired",
+                "must be true when Admin.TLS is enabled, or any client could join and remove channels",
+            );
+        }
         section.end();
         admin
     };

@@ -615,3 +615,16 @@ fn forged_files_are_read_or_refused() {
         }
     });
 }
+
+#[test]
+fn admin_tls_without_client_authentication_is_refused() {
+    let tls = "Enabled: true, Certificate: tls.crt, PrivateKey: tls.key, ClientRootCAs: [ca.crt]";
+    let error = refusal(&format!("Admin: {{TLS: {{{tls}}}}}"));
+    assert!(
+        error.contains("'Admin.TLS.ClientAuthRequired' must be true"),
+        "{error}"
+    );
+    options(&format!(
+        "Admin: {{TLS: {{{tls}, ClientAuthRequired: true}}}}"
+    ));
+}
