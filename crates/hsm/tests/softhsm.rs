@@ -2,12 +2,14 @@
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_hsm::{Hsm, HsmError, Options};
 use quorate_identity::{KeyPair, SignatureScheme, SigningError};
 use quorate_runtime::Secret;
-use quorate_testkit::softhsm::{PIN, SoftHsm, Tokens, library};
+use quorate_testkit::softhsm::{PIN, library, with_token};
+use quorate_testkit::tier;
 
 const TOKEN: &str = "quorate test";
 
@@ -21,21 +23,9 @@ fn options() -> Options {
     }
 }
 
-/// Runs `test` in a process with a token; `name` is that of the calling test.
-fn with_token(name: &str, test: impl FnOnce(Tokens)) {
-    match Tokens::of_this_process() {
-        Some(tokens) => test(tokens),
-        None => {
-            let hsm = SoftHsm::new().unwrap();
-            hsm.add_token(TOKEN).unwrap();
-            hsm.in_own_process(name).unwrap();
-        }
-    }
-}
-
 #[test]
 fn keys_are_made_listed_and_sign() {
-    with_token("keys_are_made_listed_and_sign", |_| {
+    with_token(TOKEN, |_| {
         let hsm = Hsm::open(&options()).unwrap();
         assert!(hsm.keys().unwrap().is_empty());
         for (label, scheme) in [
@@ -72,7 +62,7 @@ fn keys_are_made_listed_and_sign() {
 
 #[test]
 fn what_is_configured_wrongly_is_named() {
-    with_token("what_is_configured_wrongly_is_named", |_| {
+    with_token(TOKEN, |_| {
         let mut wrong = options();
         wrong.token = "elsewhere".to_owned();
         let text = Hsm::open(&wrong).unwrap_err().to_string();
@@ -94,65 +84,76 @@ fn what_is_configured_wrongly_is_named() {
 
 #[test]
 fn a_token_that_went_away_and_came_back_signs_again() {
-    with_token(
-        "a_token_that_went_away_and_came_back_signs_again",
-        |tokens| {
-            let hsm = Hsm::open(&options()).unwrap();
-            let public = hsm
-                .generate("identity", SignatureScheme::EcdsaP256)
-                .unwrap();
-            let key = hsm.signing_key("identity", &public).unwrap();
-            key.sign(b"before").unwrap();
+    with_token(TOKEN, |tokens| {
+        let hsm = Hsm::open(&options()).unwrap();
+        let public = hsm
+            .generate("identity", SignatureScheme::EcdsaP256)
+            .unwrap();
+        let key = hsm.signing_key("identity", &public).unwrap();
+        key.sign(b"before").unwrap();
 
-            tokens.take_away().unwrap();
-            let began = Instant::now();
-            let error = key.sign(b"meanwhile").unwrap_err();
-            assert!(error.is_transient(), "{error}");
-            assert!(matches!(error, SigningError::Unavailable { .. }));
-            assert!(began.elapsed() < Duration::from_secs(11));
+        tokens.take_away().unwrap();
+        let began = Instant::now();
+        let error = key.sign(b"meanwhile").unwrap_err();
+        assert!(error.is_transient(), "{error}");
+        assert!(matches!(error, SigningError::Unavailable { .. }));
+        assert!(began.elapsed() < Duration::from_secs(11));
 
-            tokens.bring_back().unwrap();
-            let signature = key.sign(b"after").unwrap();
-            public.verify(b"after", &signature).unwrap();
-        },
-    );
+        tokens.bring_back().unwrap();
+        let signature = key.sign(b"after").unwrap();
+        public.verify(b"after", &signature).unwrap();
+    });
 }
 
 #[test]
 fn many_sign_at_a_time_while_the_token_comes_and_goes() {
-    with_token(
-        "many_sign_at_a_time_while_the_token_comes_and_goes",
-        |tokens| {
-            let hsm = Hsm::open(&options()).unwrap();
-            let public = hsm
-                .generate("identity", SignatureScheme::EcdsaP256)
-                .unwrap();
-            let key = hsm.signing_key("identity", &public).unwrap();
-            std::thread::scope(|scope| {
-                for thread in 0..8_u8 {
-                    let (key, public) = (key.clone(), &public);
-                    scope.spawn(move || {
-                        let deadline = Instant::now() + Duration::from_secs(30);
-                        let mut signed = 0;
-                        while signed < 300 {
-                            assert!(Instant::now() < deadline, "only {signed} signatures");
-                            match key.sign(&[thread, 1]) {
-                                Ok(signature) => {
-                                    public.verify(&[thread, 1], &signature).unwrap();
-                                    signed += 1;
-                                }
-                                Err(error) => assert!(error.is_transient(), "{error}"),
-                            }
-                        }
-                    });
+    with_token(TOKEN, |tokens| {
+        let hsm = Hsm::open(&options()).unwrap();
+        let public = hsm
+            .generate("identity", SignatureScheme::EcdsaP256)
+            .unwrap();
+        let key = hsm.signing_key("identity", &public).unwrap();
+        let (signed, failed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let done = AtomicBool::new(false);
+        // Also ends the signers if the main thread panics.
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let wait_for_more = |counter: &AtomicUsize, more: usize| {
+            let target = counter.load(Ordering::SeqCst) + more;
+            while counter.load(Ordering::SeqCst) < target {
+                assert!(
+                    Instant::now() < deadline,
+                    "{signed:?} signed, {failed:?} failed"
+                );
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        };
+        let sign = |thread: u8| {
+            while !done.load(Ordering::SeqCst) && Instant::now() < deadline {
+                match key.sign(&[thread, 1]) {
+                    Ok(signature) => {
+                        public.verify(&[thread, 1], &signature).unwrap();
+                        signed.fetch_add(1, Ordering::SeqCst);
+                    }
+                    Err(error) => {
+                        assert!(error.is_transient(), "{error}");
+                        failed.fetch_add(1, Ordering::SeqCst);
+                    }
                 }
-                for _ in 0..3 {
-                    std::thread::sleep(Duration::from_millis(50));
-                    tokens.take_away().unwrap();
-                    std::thread::sleep(Duration::from_millis(50));
-                    tokens.bring_back().unwrap();
-                }
-            });
-        },
-    );
+            }
+        };
+        let signatures = tier::scale(50, 600);
+        std::thread::scope(|scope| {
+            for thread in 0..8 {
+                scope.spawn(move || sign(thread));
+            }
+            for _ in 0..3 {
+                wait_for_more(&signed, signatures);
+                tokens.take_away().unwrap();
+                wait_for_more(&failed, 8);
+                tokens.bring_back().unwrap();
+            }
+            wait_for_more(&signed, signatures);
+            done.store(true, Ordering::SeqCst);
+        });
+    });
 }

@@ -3,8 +3,9 @@
 //! * [`tier`]: test parameters and seeds of the default and the full tier.
 //! * [`machine`], [`ports`]: sharing CPUs and TCP ports between tests that run at the same time.
 //! * [`test_dir`]: a working directory whose logs are kept; [`folder`]: copying a directory.
+//! * [`logs`]: showing the log of in-process code; [`own_process`]: running a test in a child process.
 //! * [`postgres`]: private PostgreSQL servers; [`softhsm`]: private hardware security modules.
-//! * [`clock`]: running a process with a wrong clock.
+//! * [`clock`]: running a process with a wrong clock; [`paused`]: tokio's paused clock with real sockets.
 //! * [`hostile`]: seeded mutation of valid input; [`ear`]: capturing what the code under test logs.
 //! * [`grafana`]: the metrics that a dashboard queries.
 
@@ -15,7 +16,10 @@ pub mod ear;
 pub mod folder;
 pub mod grafana;
 pub mod hostile;
+pub mod logs;
 pub mod machine;
+pub mod own_process;
+pub mod paused;
 pub mod ports;
 pub mod postgres;
 pub mod softhsm;

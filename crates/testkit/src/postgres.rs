@@ -16,6 +16,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::ports::free_port;
+use crate::test_dir::{TestDir, create_log};
 
 /// How long a server may take until it answers, or until it has gone.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -111,6 +112,8 @@ pub struct Postgres {
     binaries: PathBuf,
     account: Option<Account>,
     directory: tempfile::TempDir,
+    /// In a test, holds the server's log so that it is saved and shown. Demos and benchmarks keep the log in `directory`.
+    logs: Option<TestDir>,
     port: u16,
     running: Mutex<Option<Running>>,
 }
@@ -149,10 +152,16 @@ impl Postgres {
                 }
             })?;
         }
+        let logs = crate::target_dir().map(|_| TestDir::new()).transpose();
+        let logs = logs.map_err(|source| PostgresError::File {
+            path: std::env::temp_dir(),
+            source,
+        })?;
         let server = Self {
             binaries,
             account,
             directory,
+            logs,
             port: free_port(),
             running: Mutex::new(None),
         };
@@ -236,7 +245,7 @@ impl Postgres {
         if running.is_some() {
             return Ok(());
         }
-        let log = fs::File::create(self.log_path()).map_err(|source| PostgresError::File {
+        let log = create_log(&self.log_path()).map_err(|source| PostgresError::File {
             path: self.log_path(),
             source,
         })?;
@@ -387,7 +396,9 @@ impl Postgres {
     }
 
     fn log_path(&self) -> PathBuf {
-        self.directory.path().join("server.log")
+        let logs = self.logs.as_ref();
+        let directory = logs.map_or(self.directory.path(), TestDir::path);
+        directory.join("postgres.log")
     }
 
     fn pid_path(&self) -> PathBuf {

@@ -7,7 +7,7 @@ use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::crypto_service;
 use quorate_rpc::Client;
 use quorate_rpc::api::{FlowKey, FlowState};
-use quorate_testkit::softhsm::{PIN, SoftHsm, Tokens, library};
+use quorate_testkit::softhsm::{PIN, Tokens, library, with_token};
 
 use crate::world::*;
 
@@ -105,16 +105,8 @@ async fn exercise(tokens: Tokens) {
 
 #[test]
 fn nodes_with_keys_in_a_module_pay_through_its_outage() {
-    let Some(tokens) = Tokens::of_this_process() else {
-        let hsm = SoftHsm::new().unwrap();
-        hsm.add_token(TOKEN).unwrap();
-        hsm.in_own_process("hsm::nodes_with_keys_in_a_module_pay_through_its_outage")
-            .unwrap();
-        return;
-    };
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .unwrap()
-        .block_on(exercise(tokens));
+    with_token(TOKEN, |tokens| {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        runtime.block_on(exercise(tokens));
+    });
 }
