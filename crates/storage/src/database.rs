@@ -474,7 +474,7 @@ impl FromStr for Options {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_testkit::postgres::{self, Postgres};
+    use quorate_testkit::postgres::Postgres;
 
     /// And the next question on the same connection is planned as before.
     #[tokio::test]

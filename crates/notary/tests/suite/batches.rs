@@ -21,9 +21,7 @@ async fn busy(desk: &Desk) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_has_one_signature_that_proves_each_of_its_transactions(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let desk = Desk::open(&db, Options::default()).await;
     busy(&desk).await;
     let one = spend(&["1", "x"]).build();
@@ -75,9 +73,7 @@ async fn a_batch_has_one_signature_that_proves_each_of_its_transactions(#[case] 
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn decisions_answers_and_the_inbox_change_in_one_commit(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let desk = Desk::open(&db, Options::default()).await;
     let from = party("PartyA").name;
     let wire = spend(&["1"]).build();
@@ -105,7 +101,7 @@ async fn decisions_answers_and_the_inbox_change_in_one_commit(#[case] engine: En
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batches_keep_to_their_bounds() {
-    let db = database(Engine::Sqlite).await.unwrap();
+    let db = database(Engine::Sqlite).await;
     let options = Options {
         batch_size: 3,
         batch_input_states: 4,
@@ -139,7 +135,7 @@ async fn batches_keep_to_their_bounds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_is_offered_again_while_the_database_is_out_of_reach() {
-    let db = database(Engine::Sqlite).await.unwrap();
+    let db = database(Engine::Sqlite).await;
     let desk = Desk::open(&db, Options::default()).await;
     desk.gate.fail_next(2);
     let wire = spend(&["1"]).build();
@@ -151,7 +147,7 @@ async fn a_batch_is_offered_again_while_the_database_is_out_of_reach() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_the_database_refuses_harms_only_itself() {
-    let db = database(Engine::Sqlite).await.unwrap();
+    let db = database(Engine::Sqlite).await;
     let desk = Desk::open(&db, Options::default()).await;
     busy(&desk).await;
     let wires: Vec<_> = (0..4).map(|n| spend(&[&n.to_string()]).build()).collect();

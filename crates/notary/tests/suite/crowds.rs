@@ -25,9 +25,7 @@ fn is_overloaded(answer: &NotarisationAnswer) -> Option<Duration> {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn who_finds_no_room_is_told_when_to_ask_again_and_holds_up_nobody(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let options = Options {
         queue_size: 2,
         batch_size: 5,
@@ -78,7 +76,7 @@ async fn who_finds_no_room_is_told_when_to_ask_again_and_holds_up_nobody(#[case]
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_would_wait_too_long_is_told_so_although_there_is_room() {
-    let db = database(Engine::Sqlite).await.unwrap();
+    let db = database(Engine::Sqlite).await;
     let options = Options {
         batch_size: 2,
         eta_threshold: Duration::ZERO,
@@ -106,7 +104,7 @@ async fn who_would_wait_too_long_is_told_so_although_there_is_room() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_notary_leaves_requests_where_they_are() {
-    let db = database(Engine::Sqlite).await.unwrap();
+    let db = database(Engine::Sqlite).await;
     let desk = Desk::open(&db, Options::default()).await;
     let wire = spend(&["1"]).build();
     let mail = desk
@@ -128,7 +126,7 @@ async fn a_stopped_notary_leaves_requests_where_they_are() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_metrics_have_the_names_that_boards_look_for() {
-    let db = database(Engine::Sqlite).await.unwrap();
+    let db = database(Engine::Sqlite).await;
     let desk = Desk::open(&db, Options::default()).await;
     let wire = spend(&["1"]).build();
     assert_signs(desk.notarise(&wire).await, &wire);

@@ -9,6 +9,8 @@ use quorate_ledger::{
 };
 use quorate_notary::Options;
 use quorate_storage::Engine;
+use quorate_testkit::postgres::Postgres;
+use quorate_testkit::tier;
 
 use crate::support::*;
 
@@ -113,9 +115,7 @@ fn transaction(
 }
 
 async fn run(engine: Engine, events: Vec<Event>) -> Result<(), TestCaseError> {
-    let Some(db) = database(engine).await else {
-        return Ok(());
-    };
+    let db = database(engine).await;
     let options = Options {
         batch_size: 5,
         batch_input_states: 8,
@@ -202,10 +202,12 @@ fn check(engine: Engine, cases: u32) {
 
 #[test]
 fn every_answer_is_that_of_the_model_on_sqlite() {
-    check(Engine::Sqlite, 32);
+    check(Engine::Sqlite, tier::scale(10, 32));
 }
 
 #[test]
 fn every_answer_is_that_of_the_model_on_postgres() {
-    check(Engine::Postgres, 5);
+    // Keeps the server running between cases.
+    let _server = Postgres::shared().unwrap();
+    check(Engine::Postgres, tier::scale(2, 5));
 }

@@ -16,9 +16,7 @@ use crate::support::*;
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_to_consume_a_state_is_signed_and_named_to_all_others(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let desk = Desk::open(&db, Options::default()).await;
     let first = spend(&["1", "2"]).reading(&["r"]).build();
     assert_signs(desk.notarise(&first).await, &first);
@@ -50,9 +48,7 @@ async fn the_first_to_consume_a_state_is_signed_and_named_to_all_others(#[case] 
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn who_was_confirmed_is_confirmed_again_whatever_has_happened_since(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let desk = Desk::open(&db, Options::default()).await;
     let window = TimeWindow::until_time(at(NOON + 1_000_000));
     let first = spend(&["1"]).reading(&["r"]).within(window).build();
@@ -78,7 +74,7 @@ async fn who_was_confirmed_is_confirmed_again_whatever_has_happened_since(#[case
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_present_must_be_within_the_time_window() {
-    let db = database(Engine::Sqlite).await.unwrap();
+    let db = database(Engine::Sqlite).await;
     let desk = Desk::open(&db, Options::default()).await;
     let hour = 3_600_000_000;
     let over = TimeWindow::between(at(NOON - hour), at(NOON)).unwrap();
@@ -104,7 +100,7 @@ async fn the_present_must_be_within_the_time_window() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_is_not_in_order_is_refused_with_the_reason_and_consumes_nothing() {
-    let db = database(Engine::Sqlite).await.unwrap();
+    let db = database(Engine::Sqlite).await;
     let desk = Desk::open(&db, Options::default()).await;
     let party_a = party("PartyA").name;
     let answer = async |from: &X500Name, bytes: Option<Vec<u8>>| {
@@ -191,7 +187,7 @@ async fn a_request_that_is_not_in_order_is_refused_with_the_reason_and_consumes_
 /// Whatever is changed on the way, nothing is signed but the transaction itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_with_one_byte_changed_is_never_signed() {
-    let db = database(Engine::Sqlite).await.unwrap();
+    let db = database(Engine::Sqlite).await;
     let desk = Desk::open(&db, Options::default()).await;
     let window = TimeWindow::until_time(at(NOON + 1_000_000));
     let wire = spend(&["1", "2"]).reading(&["3"]).within(window).build();
@@ -224,7 +220,7 @@ async fn a_request_with_one_byte_changed_is_never_signed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_validating_notary_signs_only_what_a_flow_has_verified() {
-    let db = database(Engine::Sqlite).await.unwrap();
+    let db = database(Engine::Sqlite).await;
     let options = Options {
         validating: true,
         ..Options::default()

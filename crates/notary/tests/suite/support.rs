@@ -38,9 +38,10 @@ pub(crate) struct Db {
     _server: Option<Arc<Postgres>>,
 }
 
-/// `None` only where somebody has asked to leave PostgreSQL out.
-pub(crate) async fn database(engine: Engine) -> Option<Db> {
+/// Creates an empty database.
+pub(crate) async fn database(engine: Engine) -> Db {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
+    quorate_testkit::logs::init();
     let directory = tempfile::tempdir().unwrap();
     let (url, server) = match engine {
         Engine::Sqlite => (
@@ -60,11 +61,11 @@ pub(crate) async fn database(engine: Engine) -> Option<Db> {
     };
     let mut options = quorate_storage::Options::new(url.parse::<DatabaseUrl>().unwrap());
     options.readers = 2;
-    Some(Db {
+    Db {
         options,
         _directory: directory,
         _server: server,
-    })
+    }
 }
 
 /// A key for a name, the same throughout a run.

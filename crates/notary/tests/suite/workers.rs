@@ -9,12 +9,15 @@ use quorate_ledger::{StateRef, TxId};
 use quorate_notary::{Batch, Shared, Uniqueness};
 use quorate_storage::lease::{Attempt, Candidate, Holder, Policy};
 use quorate_storage::{Engine, NotaryEntry, NotaryResult, Relevance, Store, Writer, migrate};
+use quorate_testkit::tier;
 use rstest::rstest;
 
 use crate::support::*;
 
 /// Rounds in which all workers are asked at once.
-const ROUNDS: u64 = 150;
+fn rounds() -> u64 {
+    tier::scale(25, 150)
+}
 
 /// Workers that race.
 const WORKERS: usize = 3;
@@ -36,15 +39,15 @@ async fn writer(db: &Db, resource: &str) -> Writer {
 }
 
 /// Workers of a notary, with the databases that must outlive them.
-async fn workers(engine: Engine, log: &Db) -> Option<(Vec<Shared>, Vec<Db>)> {
+async fn workers(engine: Engine, log: &Db) -> (Vec<Shared>, Vec<Db>) {
     let (mut workers, mut kept) = (Vec::new(), Vec::new());
     for number in 0..WORKERS {
-        let own = database(engine).await?;
+        let own = database(engine).await;
         let log = writer(log, &format!("worker {number}")).await;
         workers.push(Shared::new(log, writer(&own, "node").await));
         kept.push(own);
     }
-    Some((workers, kept))
+    (workers, kept)
 }
 
 fn entry(tx: TxId, inputs: Vec<StateRef>, references: Vec<StateRef>) -> NotaryEntry {
@@ -95,14 +98,10 @@ fn winner(results: &[(TxId, NotaryResult)]) -> TxId {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_state_is_spent_once_however_many_workers_are_asked_at_once(#[case] engine: Engine) {
-    let Some(log) = database(engine).await else {
-        return;
-    };
-    let Some((workers, _kept)) = workers(engine, &log).await else {
-        return;
-    };
+    let log = database(engine).await;
+    let (workers, _kept) = workers(engine, &log).await;
     let mut winners: BTreeMap<u64, TxId> = BTreeMap::new();
-    for round in 0..ROUNDS {
+    for round in 0..rounds() {
         let contested = state(&format!("contested {round}"));
         let asked = workers
             .iter()
@@ -151,13 +150,9 @@ async fn a_state_is_spent_once_however_many_workers_are_asked_at_once(#[case] en
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn what_one_worker_lets_be_read_another_one_does_not_let_be_spent(#[case] engine: Engine) {
-    let Some(log) = database(engine).await else {
-        return;
-    };
-    let Some((workers, _kept)) = workers(engine, &log).await else {
-        return;
-    };
-    for round in 0..ROUNDS {
+    let log = database(engine).await;
+    let (workers, _kept) = workers(engine, &log).await;
+    for round in 0..rounds() {
         let pair = [
             state(&format!("left {round}")),
             state(&format!("right {round}")),
@@ -186,9 +181,7 @@ async fn what_one_worker_lets_be_read_another_one_does_not_let_be_spent(#[case] 
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_process_of_the_same_worker_fences_off_the_first(#[case] engine: Engine) {
-    let (Some(log), Some(own)) = (database(engine).await, database(engine).await) else {
-        return;
-    };
+    let (log, own) = (database(engine).await, database(engine).await);
     let own = writer(&own, "node").await;
     let first = Shared::new(writer(&log, "worker").await, own.clone());
     let entries = |name: &str| vec![entry(tx(0, 0, name), vec![state(name)], Vec::new())];

@@ -64,9 +64,7 @@ async fn remove_epochs(node: &Node, before: Timestamp) -> u64 {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_are_read_by_time_user_and_action_page_by_page(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let began = node.store.now().await.unwrap();
     // Many at once, as they come: each is there when its commit has been answered.
@@ -129,9 +127,7 @@ async fn calls_are_read_by_time_user_and_action_page_by_page(#[case] engine: Eng
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn outdated_calls_go_a_bounded_number_at_a_time_and_others_stay(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let many = u64::from(CLEANUP_ROWS) + 10;
     node.commit(UnitOfWork {
@@ -142,8 +138,7 @@ async fn outdated_calls_go_a_bounded_number_at_a_time_and_others_stay(#[case] en
     let all = RpcAuditFilter::default();
     let last = node.store.rpc_audit(&all, None, 10_000).await.unwrap();
     let boundary = last.last().unwrap().recorded_at + Duration::from_micros(1);
-    // The clock of SQLite counts milliseconds.
-    tokio::time::sleep(Duration::from_millis(3)).await;
+    clock_tick(&node.store).await;
     node.commit(UnitOfWork::rpc_invocation(invocation(0, "ops", "new")))
         .await;
 
@@ -169,14 +164,12 @@ async fn outdated_calls_go_a_bounded_number_at_a_time_and_others_stay(#[case] en
 async fn a_former_queue_goes_when_the_next_is_old_and_the_present_one_never(
     #[case] engine: Engine,
 ) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     receive(&node, 1, &[1, 2, 3]).await;
-    tokio::time::sleep(Duration::from_millis(3)).await;
+    clock_tick(&node.store).await;
     let left = node.store.now().await.unwrap();
-    tokio::time::sleep(Duration::from_millis(3)).await;
+    clock_tick(&node.store).await;
     assert_eq!(
         receive(&node, 2, &[1]).await,
         [Reception::Accepted(inbox(4))]
@@ -205,9 +198,7 @@ async fn a_former_queue_goes_when_the_next_is_old_and_the_present_one_never(
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_former_queue_that_is_used_again_stays(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     receive(&node, 1, &[1]).await;
     receive(&node, 2, &[1, 2]).await;
@@ -233,16 +224,14 @@ async fn a_former_queue_that_is_used_again_stays(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn queues_of_an_unknown_age_are_dated_first(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     receive(&node, 1, &[1]).await;
     receive(&node, 2, &[1]).await;
     // As a program of the former release writes them.
     db.run_sql("UPDATE inbound_marks SET begun_at = NULL").await;
     let before = node.store.now().await.unwrap();
-    tokio::time::sleep(Duration::from_millis(3)).await;
+    clock_tick(&node.store).await;
     assert_eq!(remove_epochs(&node, before).await, 0);
     assert_eq!(receive(&node, 1, &[1]).await, [Reception::Duplicate]);
     assert_eq!(remove_epochs(&node, later(&node).await).await, 1);
@@ -255,9 +244,7 @@ async fn queues_of_an_unknown_age_are_dated_first(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn who_has_lost_the_lease_records_and_removes_nothing(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     node.commit(UnitOfWork::rpc_invocation(invocation(1, "ops", "old")))
         .await;
@@ -281,9 +268,7 @@ async fn who_has_lost_the_lease_records_and_removes_nothing(#[case] engine: Engi
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_of_the_first_version_keeps_what_it_has(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     node.issue("USD", &[1, 2]).await;
     receive(&node, 1, &[1, 2]).await;
@@ -342,9 +327,7 @@ async fn a_database_of_the_first_version_keeps_what_it_has(#[case] engine: Engin
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn the_dry_runs_script_upgrades_a_database_of_the_first_version(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.empty_store().await;
     let script = migrate::dry_run(&store).await.unwrap();
     let (first, rest) = script.split_once("-- quorate 2:").unwrap();

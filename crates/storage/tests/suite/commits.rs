@@ -21,9 +21,7 @@ async fn journal_rows(node: &Node) -> String {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flow_lives_from_its_first_step_to_its_result(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let first = StepCommit {
         progress: Some("signing".into()),
@@ -109,9 +107,7 @@ async fn a_flow_lives_from_its_first_step_to_its_result(#[case] engine: Engine) 
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flow_that_no_client_has_named_leaves_nothing(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     node.start_flow(flow(1)).await;
     let unit = UnitOfWork {
@@ -147,9 +143,7 @@ async fn a_flow_that_no_client_has_named_leaves_nothing(#[case] engine: Engine) 
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_id_belongs_to_one_flow(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let ask = |number| {
         node.writer
@@ -181,9 +175,7 @@ async fn a_client_id_belongs_to_one_flow(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_bad_unit_harms_only_itself(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     node.start_flow(flow(1_000)).await;
     let mut waiting = Vec::new();
@@ -227,9 +219,7 @@ async fn one_bad_unit_harms_only_itself(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn flows_are_read_in_pages_and_a_broken_one_is_put_aside(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let steps = (0..7).map(|number| start(flow(number), None)).collect();
     node.commit(UnitOfWork {
@@ -294,9 +284,7 @@ async fn flows_are_read_in_pages_and_a_broken_one_is_put_aside(#[case] engine: E
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_journal_is_told_of_its_flow_only(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     node.start_flow(flow(1)).await;
     node.start_flow(flow(2)).await;
@@ -321,9 +309,7 @@ async fn a_damaged_journal_is_told_of_its_flow_only(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn attachments_and_settings_are_kept(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let id = AttachmentId::new(SecureHash::of(b"bytes"));
     let other = AttachmentId::new(SecureHash::of(b"others"));
@@ -388,9 +374,7 @@ async fn attachments_and_settings_are_kept(#[case] engine: Engine) {
 async fn attachments_are_kept_with_the_transactions_of_a_step_or_not_at_all(
     #[case] engine: Engine,
 ) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let attachment = Attachment::new(b"a file".to_vec()).unwrap();
     let transaction = transaction(&[], [coin(1, "USD", &us())]);
@@ -426,8 +410,15 @@ async fn attachments_are_kept_with_the_transactions_of_a_step_or_not_at_all(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_of_the_server_loses_and_doubles_nothing() {
     use quorate_testkit::postgres::{Postgres, PostgresOptions};
+    use quorate_testkit::{logs, tier};
+    logs::init();
     let server = tokio::task::spawn_blocking(|| {
-        let server = Postgres::start(&PostgresOptions::default()).unwrap();
+        // The operating system's cache survives the crash of a process, and recovery with `fsync` takes seconds.
+        let options = PostgresOptions {
+            durable: tier::is_full(),
+            settings: Vec::new(),
+        };
+        let server = Postgres::start(&options).unwrap();
         server.create_database("node").unwrap();
         std::sync::Arc::new(server)
     });
@@ -441,12 +432,14 @@ async fn a_crash_of_the_server_loses_and_doubles_nothing() {
     let fence = take(&store, "a").await;
     let node = with_fence(store, fence);
 
+    // The clients count their attempts, and write until the receiver is dropped.
+    let (count, mut attempts) = tokio::sync::watch::channel(0);
     let mut clients = Vec::new();
     for client in 0..8u64 {
-        let writer = node.writer.clone();
+        let (writer, count) = (node.writer.clone(), count.clone());
         clients.push(tokio::spawn(async move {
             let (mut confirmed, mut unknown) = (Vec::new(), Vec::new());
-            for number in 0..150u64 {
+            for number in (0..1_000u64).take_while(|_| !count.is_closed()) {
                 let number = client * 1_000 + number;
                 let mut unit = UnitOfWork::step(start(flow(number), None));
                 unit.outgoing.push(envelope(&them(), number));
@@ -455,25 +448,31 @@ async fn a_crash_of_the_server_loses_and_doubles_nothing() {
                     Err(CommitError::Unknown(_)) => unknown.push(number),
                     Err(error) => panic!("{error:?}"),
                 }
+                count.send_modify(|count| *count += 1);
             }
             (confirmed, unknown)
         }));
     }
-    let restarts = tokio::task::spawn_blocking(move || {
-        for _ in 0..4 {
-            std::thread::sleep(std::time::Duration::from_millis(150));
-            server.kill().unwrap();
-            server.start_again().unwrap();
-        }
-        server
-    });
+    drop(count);
+    let mut wait_for_writes = async || {
+        let target = *attempts.borrow() + tier::scale(60, 240);
+        let reached = attempts.wait_for(|count| *count >= target).await;
+        drop(reached.expect("the clients are still writing"));
+    };
+    for _ in 0..tier::scale(2, 4) {
+        wait_for_writes().await;
+        let server = server.clone();
+        let restart = move || server.kill().and_then(|()| server.start_again());
+        tokio::task::spawn_blocking(restart).await.unwrap().unwrap();
+    }
+    wait_for_writes().await;
+    drop(attempts);
     let (mut confirmed, mut unknown) = (Vec::new(), Vec::new());
     for client in clients {
         let (sure, unsure) = client.await.unwrap();
         confirmed.extend(sure);
         unknown.extend(unsure);
     }
-    let _server = restarts.await.unwrap();
     let mut page = Err(());
     for _ in 0..50 {
         // Right after a crash the readers' connections are dead too.

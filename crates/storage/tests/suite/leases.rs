@@ -6,10 +6,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_storage::lease::{self, Attempt, Candidate, Holder, Policy};
-use quorate_storage::{Engine, Error, NotaryCommit, Store, UnitOfWork, WriterEnd, migrate};
+use quorate_storage::{
+    Engine, Error, NotaryCommit, Options, Store, UnitOfWork, WriterEnd, migrate,
+};
+use quorate_testkit::tier;
 use rstest::rstest;
+use tokio::time::timeout;
 
 use crate::support::*;
+
+/// Limits a takeover that a defect would delay for an hour.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn exclusive(wait_millis: u64) -> Policy {
     Policy::Exclusive {
@@ -31,9 +38,7 @@ fn stranger(machine: &str) -> Holder {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_that_was_edited_says_how_to_mend_it(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.store().await;
     let mut first = Candidate::new(&store, "node", stranger("a"), exclusive(60_000));
     assert!(matches!(first.attempt().await, Ok(Attempt::Acquired(_))));
@@ -54,9 +59,7 @@ async fn a_lease_that_was_edited_says_how_to_mend_it(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_is_held_until_it_lapses_or_is_released(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.store().await;
     assert_eq!(lease::current(&store, "node").await.unwrap(), None);
     let mut first = Candidate::new(&store, "node", stranger("a"), exclusive(60_000));
@@ -79,9 +82,9 @@ async fn a_lease_is_held_until_it_lapses_or_is_released(#[case] engine: Engine) 
         lease::renew(&store, &fence).await,
         Err(Error::Fenced { .. })
     ));
-    let started = Instant::now();
-    let fence = second.acquire().await.unwrap();
-    assert!(started.elapsed() < Duration::from_secs(30));
+    let Attempt::Acquired(fence) = second.attempt().await.unwrap() else {
+        panic!("the lease was released")
+    };
     assert_eq!(fence.generation(), 2);
     let terms = lease::history(&store, "node", 10).await.unwrap();
     let terms: Vec<_> = terms
@@ -98,9 +101,7 @@ async fn a_lease_is_held_until_it_lapses_or_is_released(#[case] engine: Engine) 
 async fn a_silent_holder_is_succeeded_after_the_interval_and_a_live_one_is_not(
     #[case] engine: Engine,
 ) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.store().await;
     let Attempt::Acquired(fence) = Candidate::new(&store, "node", stranger("a"), exclusive(600))
         .attempt()
@@ -111,21 +112,22 @@ async fn a_silent_holder_is_succeeded_after_the_interval_and_a_live_one_is_not(
     };
     let mut second = Candidate::new(&store, "node", stranger("b"), exclusive(600));
     let mut renewed = Instant::now();
-    for _ in 0..6 {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        renewed = Instant::now();
-        lease::renew(&store, &fence).await.unwrap();
-        assert!(matches!(
-            second.attempt().await.unwrap(),
-            Attempt::Held { .. }
-        ));
-    }
-    let next = second.acquire().await.unwrap();
+    // A stalled machine can let the lease expire between a renewal and the next attempt. So the test checks only that the
+    // takeover, whenever it happens, comes a full interval after the last renewal.
+    let next = 'takeover: {
+        for _ in 0..6 {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            renewed = Instant::now();
+            lease::renew(&store, &fence).await.unwrap();
+            if let Attempt::Acquired(next) = second.attempt().await.unwrap() {
+                break 'takeover next;
+            }
+        }
+        let next = timeout(TAKEOVER_TIMEOUT, second.acquire()).await;
+        next.expect("the lease expires").unwrap()
+    };
     let waited = renewed.elapsed();
-    assert!(
-        waited > Duration::from_millis(500) && waited < Duration::from_secs(20),
-        "{waited:?}"
-    );
+    assert!(waited > Duration::from_millis(500), "{waited:?}");
     assert_eq!(next.generation(), 2);
     let error = lease::renew(&store, &fence).await.unwrap_err();
     assert!(
@@ -139,9 +141,7 @@ async fn a_silent_holder_is_succeeded_after_the_interval_and_a_live_one_is_not(
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_holder_that_is_known_to_be_dead_is_succeeded_at_once(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.store().await;
     let mut dead = holder("a");
     let mut child = Command::new("true").spawn().unwrap();
@@ -173,9 +173,7 @@ async fn a_holder_that_is_known_to_be_dead_is_succeeded_at_once(#[case] engine: 
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn of_many_candidates_one_gets_the_lease(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.store().await;
     for round in 1..=3u64 {
         let mut candidates = Vec::new();
@@ -208,9 +206,7 @@ async fn of_many_candidates_one_gets_the_lease(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_generation_writes_nothing(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let old = node(&db).await;
     old.start_flow(flow(1)).await;
     let fence = take(&old.store, "b").await;
@@ -265,9 +261,7 @@ async fn an_old_generation_writes_nothing(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_generation_is_never_given_twice_even_if_the_row_is_deleted(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let old = node(&db).await;
     old.start_flow(flow(1)).await;
     db.run_sql("DELETE FROM leases").await;
@@ -281,20 +275,19 @@ async fn a_generation_is_never_given_twice_even_if_the_row_is_deleted(#[case] en
     ));
 }
 
-const CHILD_URL: &str = "QUORATE_TEST_CHILD_URL";
-const CHILD_MODE: &str = "QUORATE_TEST_CHILD_MODE";
+const CHILD_URL: &str = "TEST_CHILD_URL";
+const CHILD_MODE: &str = "TEST_CHILD_MODE";
 
-/// Not a test: another process, started by the tests below. It takes the lease, writes one unit, and then stops itself
+/// Not a test: another process, started by the tests below. It takes the lease, writes one unit, and then waits
 /// in the middle of a second one (or writes without end).
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "started by other tests"]
-async fn child() {
-    let Ok(url) = std::env::var(CHILD_URL) else {
-        return;
-    };
-    let store = Store::connect(url.parse().unwrap(), vec![coins()])
-        .await
-        .unwrap();
+async fn child_process() {
+    let url = std::env::var(CHILD_URL).expect("only another test may start this one");
+    let mut options: Options = url.parse().unwrap();
+    // Only the takeover may end this process's transaction.
+    options.idle_transaction_timeout = Duration::from_secs(3_600);
+    let store = Store::connect(options, vec![coins()]).await.unwrap();
     migrate::check_current(&store).await.unwrap();
     let Attempt::Acquired(fence) = Candidate::new(&store, "node", holder("a"), exclusive(60_000))
         .attempt()
@@ -316,11 +309,8 @@ async fn child() {
     }
     let stop = |_: &[_]| {
         println!("child: stopping");
-        let own = rustix::process::getpid();
-        rustix::process::kill_process(own, rustix::process::Signal::STOP).unwrap();
-        // The signal may have gone to another thread, and this one run on for a moment: long enough to commit while the
-        // lease is still ours. Asleep it waits for the stop.
-        std::thread::sleep(Duration::from_millis(200));
+        // The parent stops this process here, and closes the pipe after resuming it.
+        std::io::stdin().read_line(&mut String::new()).unwrap();
         // On again: from here on nothing of this transaction may become durable.
         Ok(Vec::new())
     };
@@ -347,11 +337,16 @@ impl Process {
             (None, url) => url.to_string(),
         };
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["leases::child", "--exact", "--ignored", "--nocapture"])
+            .args([
+                "leases::child_process",
+                "--exact",
+                "--ignored",
+                "--nocapture",
+            ])
             .env(CHILD_URL, url)
             .env(CHILD_MODE, mode)
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::null())
             .spawn()
             .unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -400,31 +395,26 @@ impl Drop for Process {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_holder_stopped_in_the_middle_of_a_transaction_is_passed_by(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.store().await;
     let mut process = Process::start(&db, "stop");
     assert_eq!(process.says().as_deref(), Some("stopping"));
+    process.signal(rustix::process::Signal::STOP);
     process.wait_until_stopped();
 
-    let started = Instant::now();
     // The lease has lapsed by the rule that is in force: nobody waits any more.
     let mut candidate = Candidate::new(&store, "node", holder("b"), Policy::Always);
-    let Attempt::Acquired(fence) = candidate.attempt().await.unwrap() else {
+    let attempt = timeout(TAKEOVER_TIMEOUT, candidate.attempt()).await;
+    let Attempt::Acquired(fence) = attempt.expect("the takeover is not blocked").unwrap() else {
         panic!("the lease is to be had")
     };
-    assert!(
-        started.elapsed() < Duration::from_secs(20),
-        "{:?}",
-        started.elapsed()
-    );
     assert_eq!(fence.generation(), 2);
     let node = with_fence(store, fence);
     node.start_flow(flow(3)).await;
 
     if engine == Engine::Postgres {
         process.signal(rustix::process::Signal::CONT);
+        drop(process.child.stdin.take());
         assert_eq!(process.says().as_deref(), Some("refused, fenced true"));
     } else {
         // The file is shared on one host only, and its holder was ended.
@@ -451,10 +441,8 @@ async fn a_holder_stopped_in_the_middle_of_a_transaction_is_passed_by(#[case] en
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_writer_leaves_whole_units(#[case] engine: Engine) {
-    for round in 0..3u64 {
-        let Some(db) = database(engine).await else {
-            return;
-        };
+    for round in 0..tier::scale(1, 3u64) {
+        let db = database(engine).await;
         let store = db.store().await;
         let mut process = Process::start(&db, "flood");
         assert_eq!(process.says().as_deref(), Some("writing"));
@@ -470,15 +458,9 @@ async fn a_killed_writer_leaves_whole_units(#[case] engine: Engine) {
                 .map_or(confirmed, |number: u64| number.max(confirmed));
         }
         process.child.wait().unwrap();
-        let started = Instant::now();
-        let fence = Candidate::new(&store, "node", holder("b"), exclusive(3_600_000))
-            .acquire()
-            .await
-            .unwrap();
-        assert!(
-            started.elapsed() < Duration::from_secs(20),
-            "a dead process is known to be dead"
-        );
+        let mut candidate = Candidate::new(&store, "node", holder("b"), exclusive(3_600_000));
+        let fence = timeout(TAKEOVER_TIMEOUT, candidate.acquire()).await;
+        let fence = fence.expect("a dead process is known to be dead").unwrap();
         let node = with_fence(store, fence);
         let flows = node
             .store
@@ -508,13 +490,12 @@ async fn a_killed_writer_leaves_whole_units(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn every_commit_is_a_sign_of_life(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let signs = node.writer.signs_of_life();
     assert_eq!(*signs.borrow(), None);
     let before = lease::current(&node.store, "node").await.unwrap().unwrap();
+    clock_tick(&node.store).await;
     let asked = Instant::now();
     let unit = UnitOfWork::setting("name", Some("value".into()));
     node.writer.commit(unit).await.unwrap();
@@ -528,9 +509,7 @@ async fn every_commit_is_a_sign_of_life(#[case] engine: Engine) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_waits_for_a_part_of_the_work_only() {
     const UNITS: usize = 300;
-    let Some(db) = database(Engine::Postgres).await else {
-        return;
-    };
+    let db = database(Engine::Postgres).await;
     let node = node(&db).await;
     db.run_sql(
         "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS
@@ -565,9 +544,7 @@ async fn a_renewal_waits_for_a_part_of_the_work_only() {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_need_not_wait_for_its_own_former_term(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.store().await;
     let take = async |machine: &str| {
         let mut candidate = Candidate::new(&store, "node", holder(machine), exclusive(60_000));

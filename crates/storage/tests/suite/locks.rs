@@ -37,9 +37,7 @@ fn amounts(states: &[StateAndRef]) -> Vec<i64> {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn coins_are_locked_until_their_flow_ends(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     node.issue("USD", &[5, 3, 4]).await;
     node.issue("EUR", &[100]).await;
@@ -133,9 +131,7 @@ async fn coins_are_locked_until_their_flow_ends(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn certain_states_are_locked_all_or_none(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let issue = node.issue("USD", &[1, 2, 3]).await;
     node.start_flow(flow(1)).await;
@@ -209,9 +205,7 @@ async fn certain_states_are_locked_all_or_none(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn few_large_coins_when_many_small_ones_are_too_many(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let mut coins = vec![1; 60];
     coins.extend([50, 2, 40]);
@@ -257,9 +251,7 @@ async fn few_large_coins_when_many_small_ones_are_too_many(#[case] engine: Engin
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn no_coin_goes_to_two_flows(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     for _ in 0..10 {
         node.issue("USD", &[1; 30]).await;

@@ -21,9 +21,7 @@ fn schema_error(error: Error) -> SchemaError {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_database_is_made_current_once(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.empty_store().await;
     let error = migrate::check_current(&store).await.unwrap_err();
     assert!(
@@ -76,9 +74,7 @@ async fn an_empty_database_is_made_current_once(#[case] engine: Engine) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_that_hangs_is_ended_by_an_operator() {
-    let Some(db) = database(Engine::Postgres).await else {
-        return;
-    };
+    let db = database(Engine::Postgres).await;
     let store = db.empty_store().await;
     // The lock of a migration in a schema without a name of its own.
     let hanging = db.session(
@@ -104,9 +100,7 @@ async fn a_migration_that_hangs_is_ended_by_an_operator() {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn the_dry_runs_script_does_the_same(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.empty_store().await;
     let script = migrate::dry_run(&store).await.unwrap();
     db.run_sql(&script).await;
@@ -126,9 +120,7 @@ async fn an_applications_own_script_runs_before_the_nodes_and_after_it(
     #[case] engine: Engine,
     #[case] before: bool,
 ) {
-    let Some(mut db) = database(engine).await else {
-        return;
-    };
+    let mut db = database(engine).await;
     db.options.schema = Some("party_b".into());
     let store = db.empty_store().await;
     let schema = db.options.postgres_schema();
@@ -155,9 +147,7 @@ async fn an_applications_own_script_runs_before_the_nodes_and_after_it(
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_histories_are_refused(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.store().await;
     let row = |component: &str, version: u32| {
         format!(
@@ -207,9 +197,7 @@ async fn foreign_histories_are_refused(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_happens_whole_or_not_at_all(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.empty_store().await;
     // The last table of the migration is in the way.
     db.run_sql("CREATE TABLE settings (x BIGINT)").await;
@@ -271,9 +259,7 @@ async fn found_by_what_is_new(store: &Store) -> [u64; 2] {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_application_that_grows_finds_its_table_filled(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     node.issue("USD", &[5, 6]).await;
     let transaction = transaction(&[], [coin(7, "USD", &us())]);
@@ -308,9 +294,7 @@ async fn an_application_that_grows_finds_its_table_filled(#[case] engine: Engine
 #[case(Engine::Postgres, false)]
 #[tokio::test(flavor = "multi_thread")]
 async fn tables_that_grow_by_hand_are_filled_later(#[case] engine: Engine, #[case] serves: bool) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let former = node(&db).await;
     // More than are mapped at a time.
     let amounts: Vec<i64> = (1..=600).collect();
@@ -379,9 +363,7 @@ async fn schemas_that_collide_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_schema_of_ones_own_and_a_restricted_user_suffice() {
-    let Some(mut db) = database(Engine::Postgres).await else {
-        return;
-    };
+    let mut db = database(Engine::Postgres).await;
     let role = format!("restricted_{}", db.name);
     db.run_sql(&format!(
         "CREATE ROLE {role} LOGIN; GRANT CREATE ON DATABASE {} TO {role}",

@@ -68,9 +68,7 @@ fn conflict(with: &str, by: &str, as_reference: bool) -> NotaryResult {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn states_are_spent_once_and_answers_are_repeated(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let results = node
         .commit(request(vec![entry("a", &["1", "2"], &["r"])]))
@@ -146,9 +144,7 @@ async fn states_are_spent_once_and_answers_are_repeated(#[case] engine: Engine) 
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn of_many_who_want_the_same_state_one_gets_it(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let mut waiting = Vec::new();
     for number in 0..64u32 {
@@ -175,9 +171,7 @@ async fn of_many_who_want_the_same_state_one_gets_it(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_spent_can_be_read_out(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let entries = vec![entry("one", &["a", "b"], &["r"]), entry("two", &["c"], &[])];
     node.commit(request(entries)).await;

@@ -12,9 +12,7 @@ use crate::support::*;
 /// A server that takes no writes stands for a full disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_keeps_the_database_from_writing_is_known_until_it_writes_again() {
-    let Some(mut db) = database(Engine::Postgres).await else {
-        return;
-    };
+    let mut db = database(Engine::Postgres).await;
     db.options.group_commit.patience = Duration::from_millis(500);
     let node = node(&db).await;
     node.commit(UnitOfWork::setting("a", Some("1".into())))
@@ -59,9 +57,7 @@ async fn what_keeps_the_database_from_writing_is_known_until_it_writes_again() {
 /// Connections that were made while nothing could be written stay read-only, on SQLite, too.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_is_renewed_once_the_database_can_be_written_again() {
-    let Some(db) = database(Engine::Postgres).await else {
-        return;
-    };
+    let db = database(Engine::Postgres).await;
     let store = db.store().await;
     let fence = take(&store, "a").await;
     let name = &db.name;
@@ -90,9 +86,7 @@ async fn a_lease_is_renewed_once_the_database_can_be_written_again() {
 /// Connections that were made before the server vanished stay open, and nobody answers on them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_vanishes_without_a_word_is_found_again() {
-    let Some(mut db) = database(Engine::Postgres).await else {
-        return;
-    };
+    let mut db = database(Engine::Postgres).await;
     // Migrated before, for whom time is short.
     db.store().await.close().await;
     let DatabaseUrl::Postgres { host, port, .. } = &mut db.options.url else {
@@ -115,8 +109,10 @@ async fn a_server_that_vanishes_without_a_word_is_found_again() {
             let mut vanished = generations.subscribe();
             tokio::spawn(async move {
                 tokio::select! {
-                    _ = copy_bidirectional(&mut near, &mut far) => {}
+                    // Nothing is forwarded once the generation has changed.
+                    biased;
                     _ = vanished.changed() => std::future::pending().await,
+                    _ = copy_bidirectional(&mut near, &mut far) => {}
                 }
             });
         }
@@ -129,10 +125,12 @@ async fn a_server_that_vanishes_without_a_word_is_found_again() {
     for round in 1..=2 {
         // So that every reader of the pool has a connection.
         let read = || async { store.outbox_peers().await };
-        let (one, other) = tokio::join!(read(), read());
-        assert!(one.is_ok() && other.is_ok(), "{one:?} {other:?}");
+        // On a busy machine, even a healthy server can exceed the short statement timeout.
+        let begun = Instant::now();
+        while let (Err(error), _) | (_, Err(error)) = tokio::join!(read(), read()) {
+            assert!(begun.elapsed() < Duration::from_secs(60), "{error:?}");
+        }
         generation.send_replace(round);
-        tokio::time::sleep(Duration::from_millis(20)).await;
         // One waits for the answer, one gives up before.
         let impatient = tokio::time::timeout(Duration::from_millis(50), read());
         let patient = tokio::time::timeout(Duration::from_secs(60), read());

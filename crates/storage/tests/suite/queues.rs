@@ -19,9 +19,7 @@ fn inbox(sequence: u64) -> InboxId {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn large_messages_are_read_in_small_pages(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     for number in 1..=3 {
         let mut message = received(1, number);
@@ -52,9 +50,7 @@ fn refusal(error: CommitError) -> std::sync::Arc<Refusal> {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_is_received_once_and_consumed_once(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let receive = |numbers: &[u64]| {
         UnitOfWork::receive(numbers.iter().map(|number| received(1, *number)).collect())
@@ -125,9 +121,7 @@ async fn a_message_is_received_once_and_consumed_once(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_that_does_not_follow_is_refused(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     // A queue that is older than this database may begin anywhere.
     node.commit(UnitOfWork::receive(vec![received(1, 5)])).await;
@@ -159,9 +153,7 @@ async fn a_message_that_does_not_follow_is_refused(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_life_of_a_queue_starts_anew_beside_what_is_left_of_the_old(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     node.commit(UnitOfWork::receive(
         (1..=3).map(|n| received(1, n)).collect(),
@@ -195,9 +187,7 @@ async fn a_new_life_of_a_queue_starts_anew_beside_what_is_left_of_the_old(#[case
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn numbers_of_a_queue_have_no_gaps_whoever_sends(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     assert_eq!(
         node.store.outbox(&them().name, 0, 10).await.unwrap().epoch,
@@ -277,9 +267,7 @@ async fn numbers_of_a_queue_have_no_gaps_whoever_sends(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn queues_go_on_after_a_backup_was_restored(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let send = async |many: u64| {
         let unit = UnitOfWork {
@@ -347,9 +335,7 @@ async fn queues_go_on_after_a_backup_was_restored(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_is_replaced_in_its_place(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let unit = UnitOfWork {
         outgoing: (0..3).map(|n| envelope(&them(), n)).collect(),

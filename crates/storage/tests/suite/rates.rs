@@ -1,4 +1,4 @@
-//! How fast it goes. Measured, not asserted: `cargo test --release -p quorate-storage -- --ignored rates --nocapture`.
+//! How fast it goes. Measured, not asserted: `cargo test --release -p quorate-storage -- --ignored measure_rates --nocapture`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,6 @@ use quorate_storage::{
     migrate,
 };
 use quorate_testkit::postgres::{Postgres, PostgresOptions};
-use rstest::rstest;
 
 use crate::support::*;
 
@@ -35,12 +34,19 @@ where
     );
 }
 
-#[rstest]
-#[case(Engine::Sqlite)]
-#[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement"]
-async fn rates(#[case] engine: Engine) {
+async fn measure_rates_on_sqlite() {
+    rates(Engine::Sqlite).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "a measurement"]
+async fn measure_rates_on_postgres() {
+    rates(Engine::Postgres).await;
+}
+
+async fn rates(engine: Engine) {
     let directory = tempfile::tempdir_in(".").unwrap();
     let server =
         (engine == Engine::Postgres).then(|| Postgres::start(&PostgresOptions::default()).unwrap());

@@ -30,9 +30,10 @@ pub(crate) struct Db {
     pub(crate) name: String,
 }
 
-/// `None` only where somebody has asked to leave PostgreSQL out.
-pub(crate) async fn database(engine: Engine) -> Option<Db> {
+/// Creates an empty database.
+pub(crate) async fn database(engine: Engine) -> Db {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
+    quorate_testkit::logs::init();
     let directory = tempfile::tempdir().unwrap();
     let name = format!(
         "test_{}_{}",
@@ -58,12 +59,12 @@ pub(crate) async fn database(engine: Engine) -> Option<Db> {
     };
     let mut options = Options::new(url.parse::<DatabaseUrl>().unwrap());
     options.readers = 2;
-    Some(Db {
+    Db {
         options,
         _directory: directory,
         server,
         name,
-    })
+    }
 }
 
 impl Db {
@@ -106,6 +107,12 @@ impl Db {
             (None, url) => panic!("no server for {url}"),
         }
     }
+}
+
+/// Waits until the database's clock has advanced. SQLite's clock counts whole milliseconds.
+pub(crate) async fn clock_tick(store: &Store) {
+    let start = store.now().await.unwrap();
+    while store.now().await.unwrap() <= start {}
 }
 
 pub(crate) fn holder(machine: &str) -> Holder {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
-use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+use proptest::test_runner::TestRunner;
 use quorate_flow::{Finality, LockTarget, Recording, StatesToRecord};
 use quorate_ledger::schema::ColumnValue;
 use quorate_ledger::vault::{
@@ -15,6 +15,7 @@ use quorate_ledger::{
     SignedTransaction, StateRef, Timestamp, TransactionState, UniqueId, sign_transaction,
 };
 use quorate_storage::{Engine, Error, LockRequest, UnitOfWork};
+use quorate_testkit::tier;
 use rstest::rstest;
 
 use crate::support::*;
@@ -38,9 +39,7 @@ async fn unconsumed(node: &Node) -> BTreeSet<StateRef> {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_state_is_consumed_by_a_transaction_that_nobody_shows_us(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let issue = transaction(&[], [coin(5, "USD", &us()), coin(7, "USD", &us())]);
     node.record(&issue, StatesToRecord::OnlyRelevant).await;
@@ -66,9 +65,7 @@ async fn a_state_is_consumed_by_a_transaction_that_nobody_shows_us(#[case] engin
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_touches_the_vault_when_it_is_final(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let issue = transaction(&[], [coin(5, "USD", &us()), coin(7, "USD", &them())]);
     node.record(&issue, StatesToRecord::OnlyRelevant).await;
@@ -201,9 +198,7 @@ async fn a_transaction_touches_the_vault_when_it_is_final(#[case] engine: Engine
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_state_that_does_not_fit_its_table_is_in_the_vault_all_the_same(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     // An indexed text too long for an index of PostgreSQL, one too long for a column, one that no database can hold.
     let noise: String = (0..10_000u32)
@@ -244,9 +239,7 @@ async fn a_state_that_does_not_fit_its_table_is_in_the_vault_all_the_same(#[case
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn history_becomes_visible_later_and_is_found_consumed(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let issue = transaction(&[], [coin(5, "USD", &us())]);
     let spend = transaction(&[output(&issue, 0)], [coin(5, "USD", &us())]);
@@ -324,10 +317,8 @@ fn web(size: usize, seed: u64) -> Vec<SignedTransaction> {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn any_order_of_recording_ends_in_the_same_vault(#[case] engine: Engine) {
-    for seed in 0..6u64 {
-        let Some(db) = database(engine).await else {
-            return;
-        };
+    for seed in tier::seeds(2, 6) {
+        let db = database(engine).await;
         let node = node(&db).await;
         let web = web(40, seed);
         let spent: BTreeSet<StateRef> = web
@@ -648,9 +639,7 @@ fn queries(states: Vec<VaultState>) -> impl Strategy<Value = VaultQuery> {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_answer_as_a_look_at_everything_would(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let node = node(&db).await;
     let mut made = Vec::new();
     for number in 0..12i64 {
@@ -710,11 +699,10 @@ async fn queries_answer_as_a_look_at_everything_would(#[case] engine: Engine) {
         8
     );
 
-    let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
-    let mut runner = TestRunner::new_with_rng(Config::default(), rng);
+    let mut runner = TestRunner::default();
     let strategy = queries(states.clone());
     let model = Model { states };
-    for _ in 0..250 {
+    for _ in 0..tier::scale(150, 250) {
         let query = strategy.new_tree(&mut runner).unwrap().current();
         let page = node
             .store
@@ -735,9 +723,7 @@ async fn queries_answer_as_a_look_at_everything_would(#[case] engine: Engine) {
 #[case(Engine::Postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn questions_that_make_no_sense_are_refused(#[case] engine: Engine) {
-    let Some(db) = database(engine).await else {
-        return;
-    };
+    let db = database(engine).await;
     let store = db.store().await;
     let bad = [
         Criteria::column("coin", "nothing", Cmp::Equal, 1i64),
