@@ -711,14 +711,18 @@ async fn a_script_can_tell_mistakes_refusals_and_absence_apart() {
         "{refused}"
     );
 
-    let mut impatient = options(&[instance.rpc], "ops");
-    impatient.call_timeout = Duration::from_millis(300);
-    let client = Client::connect(impatient).await.unwrap();
+    let client = Client::connect(options(&[instance.rpc], "ops"))
+        .await
+        .unwrap();
     let mut shell = Session::new(client, Format::Json, Duration::from_millis(50));
     let waiting = ask(&mut shell, "flow start test.Hold").await.unwrap_err();
     assert_eq!(waiting.exit_code(), 3);
     assert!(waiting.to_string().contains("it goes on"), "{waiting}");
+
+    let client = fake::client_with_short_timeout(&instance).await;
     instance.kill();
+    fake::until(|| client.connected_to().is_none()).await;
+    let mut shell = Session::new(client, Format::Json, fake::PATIENCE);
     let gone = ask(&mut shell, "run nodeInfo").await.unwrap_err();
     assert_eq!(gone.exit_code(), 3, "{gone}");
 }

@@ -184,6 +184,7 @@ impl World {
 
     /// The driver does nothing before it is run.
     async fn at_rest() -> (Self, Driver) {
+        quorate_testkit::logs::init();
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         let me = X500Name::new("PartyA", "London", "GB").unwrap();

@@ -207,7 +207,8 @@ async fn tasks_remove_what_is_outdated_and_nothing_else() {
     };
     writer.commit(calls).await.unwrap();
     // Everything is older than this.
-    tokio::time::sleep(Duration::from_millis(5)).await;
+    let written = store.now().await.unwrap();
+    while store.now().await.unwrap() <= written {}
 
     let tables = Tables {
         store: store.clone(),

@@ -9,7 +9,6 @@ use quorate_rpc::api::FlowState;
 use quorate_runtime::Clock;
 use quorate_storage::lease::{Attempt, Candidate, Holder, Policy};
 use quorate_storage::{CommitError, Error, Store};
-use quorate_testkit::postgres::Postgres;
 use serde_json::json;
 use tokio::net::TcpStream;
 
@@ -65,18 +64,14 @@ async fn an_instance_whose_lease_was_taken_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_instance_that_cannot_renew_is_silent_before_another_may_take_over() {
-    const WAIT: Duration = Duration::from_secs(4);
+    const WAIT: Duration = Duration::from_secs(6);
     let exclusion = exclusive(500, WAIT.as_millis() as u64);
     let world = World::new(vec![plan("PartyA").on_postgres().with(&exclusion)]).await;
     let a = world.start("PartyA").await;
-    let database = format!("nodes_{}_partya", std::process::id());
     let blocked = Instant::now();
     // The database answers, but not to this.
-    let blocking = tokio::task::spawn_blocking(move || {
-        let server = Postgres::shared().unwrap();
-        let sql = "BEGIN; LOCK TABLE leases IN ACCESS EXCLUSIVE MODE; SELECT pg_sleep(10); COMMIT";
-        server.psql(&database, sql).map(drop).unwrap();
-    });
+    let lock = "BEGIN; LOCK TABLE leases IN ACCESS EXCLUSIVE MODE; SELECT pg_sleep(60); COMMIT";
+    let blocking = world.spawn_sql("PartyA", lock);
     every_port_is_closed(&a).await;
     assert!(blocked.elapsed() < WAIT, "{:?}", blocked.elapsed());
     // It does not wait for the database to get better.
@@ -84,7 +79,13 @@ async fn an_instance_that_cannot_renew_is_silent_before_another_may_take_over() 
     let silent = matches!(failure.as_deref(), Some(NodeError::NotRenewed { .. }));
     assert!(silent, "{failure:?}");
     assert!(!blocking.is_finished());
-    blocking.await.unwrap();
+    let unlock = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+        WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    world.sql("PartyA", unlock).await;
+    blocking
+        .await
+        .unwrap()
+        .expect_err("its session was terminated");
 }
 
 #[tokio::test(flavor = "multi_thread")]

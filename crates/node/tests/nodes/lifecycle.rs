@@ -8,7 +8,7 @@ use quorate_node::network_map::node_info_file;
 use quorate_rpc::api::{ClientId, FlowKey, FlowState, NetworkMapChange};
 use quorate_storage::lease::{self, Attempt, Candidate, Holder, Policy};
 use quorate_storage::{Received, Relevance, Store, UnitOfWork};
-use quorate_testkit::{folder, postgres};
+use quorate_testkit::{folder, own_process, tier};
 use serde_json::json;
 
 use crate::world::*;
@@ -21,12 +21,26 @@ fn threads() -> usize {
     std::fs::read_dir("/proc/self/task").unwrap().count()
 }
 
+/// Runs a test that counts the files or threads of the whole process.
+fn in_own_process(test: impl Future<Output = ()>) {
+    own_process::run(|| {
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
+        runtime.block_on(test);
+    });
+}
+
 /// A machine under a node may start and stop serving any number of times within a process.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn starting_and_stopping_leaves_nothing_behind() {
+#[test]
+fn starting_and_stopping_leaves_nothing_behind() {
+    in_own_process(start_and_stop_repeatedly());
+}
+
+async fn start_and_stop_repeatedly() {
+    let rounds: usize = tier::scale(15, 30);
     let world = World::new(vec![plan("PartyA")]).await;
     let mut before = usize::MAX;
-    for round in 0..30 {
+    for round in 0..rounds {
         let a = world.start("PartyA").await;
         if round % 5 == 0 {
             let client = a.client().await;
@@ -43,26 +57,43 @@ async fn starting_and_stopping_leaves_nothing_behind() {
         }
         assert!(threads() < 64, "round {round}: {} threads", threads());
     }
-    assert_eq!(world.outside("PartyA").performed.lock().unwrap().len(), 6);
+    assert_eq!(
+        world.outside("PartyA").performed.lock().unwrap().len(),
+        rounds / 5
+    );
 }
 
 /// A start that is broken off says why, gives the lease back and lets go of what it had opened.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_start_that_fails_leaves_nothing_behind() {
+#[test]
+fn a_start_that_fails_leaves_nothing_behind() {
+    in_own_process(start_with_unusable_addresses());
+}
+
+async fn start_with_unusable_addresses() {
     let world = World::new(vec![plan("PartyA")]).await;
     let a = world.start("PartyA").await;
     let addresses = a.addresses.clone();
     a.stop().await;
+    let file = world.directory("PartyA").join("node.conf");
+    let configuration = std::fs::read_to_string(&file).unwrap();
     let mut before = None;
-    for address in [addresses.p2p, addresses.rpc, addresses.web.unwrap()].repeat(3) {
-        let occupied = std::net::TcpListener::bind(address).unwrap();
-        let error = world
-            .try_start("PartyA")
-            .await
-            .err()
-            .expect("the port is taken");
-        let text = quorate_runtime::tasks::chain(&error);
-        assert!(text.contains(&address.to_string()), "{text}");
+    let listeners = [
+        ("messagingServerAddress", addresses.p2p),
+        ("rpcSettings.address", addresses.rpc),
+        ("webAddress", addresses.web.unwrap()),
+    ];
+    for (round, (key, address)) in listeners.repeat(3).into_iter().enumerate() {
+        // A node retries an occupied port for seconds, but fails at once on an address that this machine does not have.
+        let (occupied, unusable) = if round == 2 || tier::is_full() {
+            let listener = std::net::TcpListener::bind(address).unwrap();
+            (Some(listener), address.to_string())
+        } else {
+            (None, format!("192.0.2.1:{}", address.port()))
+        };
+        std::fs::write(&file, format!("{configuration}\n{key} = \"{unusable}\"\n")).unwrap();
+        let error = world.try_start("PartyA").await.err();
+        let text = quorate_runtime::tasks::chain(&error.expect("the address is unusable"));
+        assert!(text.contains(&unusable), "{text}");
         drop(occupied);
         eventually("all tasks have ended", || async { alive_tasks() <= 1 }).await;
         // Connections to the database close a moment later.
@@ -74,6 +105,7 @@ async fn a_start_that_fails_leaves_nothing_behind() {
             }
         }
     }
+    std::fs::write(&file, configuration).unwrap();
     // Nobody has to wait for a lease to lapse.
     let a = world.start("PartyA").await;
     let client = a.client().await;
@@ -94,27 +126,28 @@ async fn a_flow_with_damaged_rows_waits_with_its_mail() {
         plan("Notary").notary(),
     ];
     let world = World::new(plans).await;
-    let [a, b, notary] = world.start_all(["Damaged", "PartyB", "Notary"]).await;
-    let question = json!({ "peer": name("PartyB"), "millis": 1_500 });
+    // PartyB starts later, so that its answer arrives after the damage.
+    let [a, notary] = world.start_all(["Damaged", "Notary"]).await;
+    let question = json!({ "peer": name("PartyB"), "millis": 1 });
     let asking = a.client().await.start_flow("test.Ask", question).await;
     let flow = asking.unwrap().id().clone();
-    eventually("PartyB has been asked", || async {
-        !b.client().await.flows().await.unwrap().is_empty()
-    })
-    .await;
+    wait_until_queued(&a.client().await, "PartyB", 1).await;
     a.stop().await;
     let origin = "UPDATE flows SET origin = ";
     world
         .sql("Damaged", &format!("{origin}'?' || origin"))
         .await;
 
+    let b = world.start("PartyB").await;
     let a = world.start("Damaged").await;
     let client = a.client().await;
     let sick = client.hospital().await.unwrap();
     assert_eq!((sick.len(), &sick[0].flow_id), (1, &flow));
     assert!(sick[0].error.contains("cannot be read"), "{sick:?}");
     eventually("PartyB has answered", || async {
-        b.client().await.flows().await.unwrap().is_empty()
+        let client = b.client().await;
+        let asked = !client.diagnostics().await.unwrap().queues.is_empty();
+        asked && client.flows().await.unwrap().is_empty()
     })
     .await;
     eventually("the answer is here", || async {
@@ -128,7 +161,7 @@ async fn a_flow_with_damaged_rows_waits_with_its_mail() {
     assert!(client.retry_flow(flow.clone()).await.unwrap());
     let key = FlowKey::Flow(flow);
     let result = client.flow_result(key, PATIENCE).await.unwrap();
-    assert_eq!(result, json!(1_501));
+    assert_eq!(result, json!(2));
 
     eventually("the notary has signed", || async {
         let (_, metrics) = http(a.operations, "GET", "/metrics", None, "").await;
@@ -185,7 +218,7 @@ async fn a_node_that_was_restored_from_a_backup_talks_to_its_old_peers() {
     issue(&client_a, "100").await;
     pay(&client_a, "10", "PartyB").await.unwrap();
     eventually("the money has arrived", || async {
-        balance(&client_b).await == 1_000
+        balance(&client_b).await == 1_000 && client_b.flows().await.unwrap().is_empty()
     })
     .await;
     // When the backup is made, a question waits for its peer.
@@ -193,6 +226,7 @@ async fn a_node_that_was_restored_from_a_backup_talks_to_its_old_peers() {
     let question = json!({ "peer": name("PartyA"), "millis": 1 });
     let asking = client_b.start_flow("test.Ask", question).await.unwrap();
     let asking = asking.id().clone();
+    wait_until_queued(&client_b, "PartyA", 1).await;
     b.stop().await;
     let (directory, backup) = (world.directory("PartyB"), tempfile::tempdir().unwrap());
     folder::copy(&directory, backup.path()).unwrap();
@@ -252,6 +286,7 @@ async fn a_message_that_has_become_too_large_ends_its_own_flow_only() {
         let asking = client.start_flow_with_client_id(id, "test.Ask", question(padding));
         asking.await.unwrap();
     }
+    wait_until_queued(&client, "PartyB", 2).await;
     a.stop().await;
     world.limit_messages(200_000).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;

@@ -275,6 +275,7 @@ async fn after_a_safe_start_flows_of_before_wait_for_an_operator() {
     let client = a.client().await;
     let question = json!({ "peer": name("PartyB"), "millis": 1 });
     let asking = client.start_flow("test.Ask", question).await.unwrap();
+    wait_until_queued(&client, "PartyB", 1).await;
     a.stop().await;
 
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
@@ -421,23 +422,27 @@ async fn a_draining_node_starts_nothing_and_lets_its_peers_wait() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_shuts_down_gracefully_ends_its_flows_first() {
-    let world = World::new(vec![plan("PartyA")]).await;
+    let world = World::new(vec![plan("PartyA"), plan("PartyB")]).await;
     let a = world.start("PartyA").await;
     let client = a.client().await;
     let id = ClientId::new("last").unwrap();
-    let nap = client.start_flow_with_client_id(id.clone(), "test.Nap", json!({ "millis": 700 }));
-    let nap = nap.await.unwrap();
+    // This flow cannot end until PartyB runs.
+    let question = json!({ "peer": name("PartyB"), "millis": 1 });
+    let asking = client.start_flow_with_client_id(id, "test.Ask", question.clone());
+    let asking = asking.await.unwrap();
     client.graceful_shutdown(true).await.unwrap();
     assert_eq!(
         code(client.start_flow("test.Nap", json!({ "millis": 1 })).await),
         ErrorCode::Draining
     );
+    let b = world.start("PartyB").await;
     a.stopped().await;
+    b.stop().await;
     let a = world.start("PartyA").await;
-    let status = nap.status().await.unwrap();
+    let status = asking.status().await.unwrap();
     assert_eq!(
         (status.state, status.result),
-        (FlowState::Completed, Some(json!(700)))
+        (FlowState::Completed, Some(json!(2)))
     );
     assert!(
         !client.is_flows_draining_mode().await.unwrap(),
@@ -472,15 +477,15 @@ async fn a_node_that_shuts_down_gracefully_ends_its_flows_first() {
         .await
         .unwrap();
     // Without draining, flows are continued by whoever starts next.
-    let nap = client
-        .start_flow("test.Nap", json!({ "millis": 500 }))
-        .await
-        .unwrap();
+    let asking = client.start_flow("test.Ask", question).await.unwrap();
     client.graceful_shutdown(false).await.unwrap();
     a.stopped().await;
+    let b = world.start("PartyB").await;
     let a = world.start("PartyA").await;
-    assert_eq!(nap.result(PATIENCE).await.unwrap(), json!(500));
-    a.stop().await;
+    assert_eq!(asking.result(PATIENCE).await.unwrap(), json!(2));
+    for node in [a, b] {
+        node.stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

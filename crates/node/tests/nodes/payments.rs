@@ -6,6 +6,7 @@ use quorate_ledger::TxId;
 use quorate_ledger::vault::{Criteria, StateStatus, VaultQuery};
 use quorate_rpc::api::{ClientId, FlowKey};
 use quorate_rpc::{ErrorCode, TrackFrom};
+use quorate_testkit::tier;
 use serde_json::json;
 
 use crate::world::*;
@@ -148,56 +149,55 @@ async fn who_follows_the_vault_misses_nothing_while_the_node_is_away() {
 /// Whoever dies while payments are under way: all end, none is lost, none is doubled.
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_restarts_of_everybody() {
-    const PAYMENTS: i64 = 80;
-    /// So that starting them all takes longer than the restarts.
-    const PAUSE: Duration = Duration::from_millis(25);
+    const RESTARTS: [usize; 5] = [0, 1, 2, 0, 1];
+    let batch = tier::scale(2, 8);
+    let payments = 2 * batch * RESTARTS.len();
     let world = World::new(three()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let client_a = a.client().await;
     let client_b = b.client().await;
-    for _ in 0..PAYMENTS {
+    for _ in 0..payments {
         issue(&client_a, "1").await;
     }
     let mut nodes = [Some(a), Some(b), Some(notary)];
-    let paying = tokio::spawn({
-        let client = client_a.clone();
-        async move {
-            for number in 0..PAYMENTS {
-                let id = ClientId::new(format!("payment {number}")).unwrap();
-                // A start whose answer is lost is repeated by the client: the id makes that safe.
-                loop {
-                    let started = client
-                        .start_flow_with_client_id(
-                            id.clone(),
-                            "cash.Payment",
-                            payment("1", "PartyB"),
-                        )
-                        .await;
-                    match started {
-                        Ok(_) => break,
-                        Err(error) if error.retryable() => tokio::time::sleep(PAUSE).await,
-                        Err(error) => panic!("{error}"),
-                    }
-                }
-                tokio::time::sleep(PAUSE).await;
-            }
+    let mut numbers = 0..payments;
+    let mut start_batch = async || {
+        for number in numbers.by_ref().take(batch) {
+            let id = ClientId::new(format!("payment {number}")).unwrap();
+            let start = || {
+                client_a.start_flow_with_client_id(
+                    id.clone(),
+                    "cash.Payment",
+                    payment("1", "PartyB"),
+                )
+            };
+            // A start whose answer is lost is repeated by the client: the id makes that safe.
+            eventually("the payment has started", async || match start().await {
+                Ok(_) => true,
+                Err(error) if error.retryable() => false,
+                Err(error) => panic!("{error}"),
+            })
+            .await;
         }
-    });
-    for round in 0..5 {
-        let index = [0, 1, 2, 0, 1][round];
-        nodes[index].take().unwrap().stop().await;
-        let organisation = ["PartyA", "PartyB", "Notary"][index];
-        nodes[index] = Some(world.start(organisation).await);
+    };
+    for index in RESTARTS {
+        // One batch is in flight when the node stops, and another starts during the restart.
+        start_batch().await;
+        let restart = async {
+            nodes[index].take().unwrap().stop().await;
+            let organisation = ["PartyA", "PartyB", "Notary"][index];
+            nodes[index] = Some(world.start(organisation).await);
+        };
+        tokio::join!(restart, start_batch());
     }
-    paying.await.unwrap();
-    for number in 0..PAYMENTS {
+    for number in 0..payments {
         let id = ClientId::new(format!("payment {number}")).unwrap();
         client_a
             .flow_result(FlowKey::Client(id), PATIENCE)
             .await
             .unwrap();
     }
-    let all = PAYMENTS * 100;
+    let all = payments as i64 * 100;
     eventually("the recipient has it all", || async {
         balance(&client_b).await == all
     })

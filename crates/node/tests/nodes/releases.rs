@@ -85,18 +85,24 @@ async fn without_notary(store: &Store) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_changes_its_release_and_its_tables_while_peers_pay() {
     let exclusion = "enterpriseConfiguration { mutualExclusionConfiguration { on = true, machineName = one, \
-                     updateInterval = 500, waitInterval = 1500 } }";
+                     updateInterval = 20000, waitInterval = 40000 } }";
     let shared = plan("PartyB").on_postgres().with(exclusion);
-    let world = World::new(vec![plan("PartyA"), shared, plan("Notary").notary()]).await;
+    let world = World::new(vec![
+        plan("PartyA"),
+        shared,
+        plan("PartyC"),
+        plan("Notary").notary(),
+    ])
+    .await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (payer, owner) = (a.client().await, b.client().await);
     issue(&payer, "100.00").await;
     pay(&payer, "10.00", "PartyB").await.unwrap();
-    // A flow that outlives its release.
-    let client_id = ClientId::new("a long nap").unwrap();
-    let nap = json!({ "millis": 5_000 });
-    let nap = owner.start_flow_with_client_id(client_id.clone(), "test.Nap", nap);
-    nap.await.unwrap();
+    // A flow that outlives its release: PartyC starts only after the handover.
+    let client_id = ClientId::new("question").unwrap();
+    let question = json!({ "peer": name("PartyC"), "millis": 1 });
+    let asking = owner.start_flow_with_client_id(client_id.clone(), "test.Ask", question);
+    asking.await.unwrap();
 
     // The other machine gets the next release, which does not start before the tables are as it needs them.
     let cold = world.copy("PartyB", "PartyB-two", |text| {
@@ -144,8 +150,9 @@ async fn a_node_changes_its_release_and_its_tables_while_peers_pay() {
         balance(&owner).await == 6_000
     })
     .await;
-    let nap = owner.reattach_flow_with_client_id(client_id).await.unwrap();
-    assert_eq!(nap.result(PATIENCE).await.unwrap(), json!(5_000));
+    let c = world.start("PartyC").await;
+    let asking = owner.reattach_flow_with_client_id(client_id).await.unwrap();
+    assert_eq!(asking.result(PATIENCE).await.unwrap(), json!(2));
     pay(&owner, "15.00", "PartyA").await.unwrap();
     has(&owner, 4_500).await;
 
@@ -167,7 +174,7 @@ async fn a_node_changes_its_release_and_its_tables_while_peers_pay() {
     let owner = b.client().await;
     has(&owner, 5_000).await;
     store.close().await;
-    for node in [a, b, notary] {
+    for node in [a, b, c, notary] {
         node.stop().await;
     }
 }

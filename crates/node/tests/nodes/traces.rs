@@ -203,7 +203,9 @@ async fn a_payment_is_one_trace_through_all_nodes() {
         let received = find(&spans, &party_b, "receive cash.Payment", CONSUMER);
         let sent = find(&spans, &party_a, "send cash.Payment", PRODUCER);
         let asked = find(&spans, &party_a, "send quorate.Notarise", PRODUCER);
-        flow.is_some()
+        let call = find(&spans, &party_a, "startFlow", SERVER);
+        call.is_some()
+            && flow.is_some()
             && answering.is_some()
             && received.is_some()
             && sent.is_some()

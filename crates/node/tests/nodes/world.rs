@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_cash::CashApp;
@@ -20,9 +21,9 @@ use quorate_rpc::{Client, ClientError, Options, Password};
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::telemetry::LogControl;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
-use quorate_testkit::folder;
 use quorate_testkit::ports::free_port;
-use quorate_testkit::postgres::{self, Postgres};
+use quorate_testkit::postgres::{self, Postgres, PostgresError};
+use quorate_testkit::{folder, logs};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -85,11 +86,12 @@ pub(crate) struct World {
     /// What happens outside of the ledger, by node.
     outside: BTreeMap<&'static str, Arc<Outside>>,
     postgres: Option<Arc<Postgres>>,
+    /// Distinguishes the databases of tests that share a server.
+    number: u64,
 }
 
-fn database_name(organisation: &str) -> String {
-    let organisation = organisation.to_ascii_lowercase();
-    format!("nodes_{}_{organisation}", std::process::id())
+fn database_name(world: u64, organisation: &str) -> String {
+    format!("world_{world}_{}", organisation.to_ascii_lowercase())
 }
 
 async fn make_network(options: BootstrapOptions) {
@@ -100,13 +102,24 @@ async fn make_network(options: BootstrapOptions) {
 impl World {
     /// Does what only a person at the prompt of a node's PostgreSQL database can do.
     pub(crate) async fn sql(&self, organisation: &str, sql: &str) {
+        self.spawn_sql(organisation, sql).await.unwrap().unwrap();
+    }
+
+    /// Starts `sql` in a session of its own, without waiting for it.
+    pub(crate) fn spawn_sql(
+        &self,
+        organisation: &str,
+        sql: &str,
+    ) -> JoinHandle<Result<String, PostgresError>> {
         let server = self.postgres.clone().expect("the node is on PostgreSQL");
-        let (database, sql) = (database_name(organisation), sql.to_owned());
-        let run = tokio::task::spawn_blocking(move || server.psql(&database, &sql));
-        run.await.unwrap().unwrap();
+        let (database, sql) = (database_name(self.number, organisation), sql.to_owned());
+        tokio::task::spawn_blocking(move || server.psql(&database, &sql))
     }
 
     pub(crate) async fn new(plans: Vec<Plan>) -> Self {
+        static WORLDS: AtomicU64 = AtomicU64::new(0);
+        let number = WORLDS.fetch_add(1, Ordering::Relaxed);
+        logs::init();
         let folder = tempfile::tempdir().unwrap();
         let postgres = if plans.iter().any(|plan| plan.postgres) {
             let shared = tokio::task::spawn_blocking(|| Postgres::shared().expect("PostgreSQL"));
@@ -138,7 +151,7 @@ database {{ runMigration = true }}
                 ports[2],
             );
             if let Some(server) = postgres.as_ref().filter(|_| plan.postgres) {
-                let database = database_name(organisation);
+                let database = database_name(number, organisation);
                 let (server, made) = (Arc::clone(server), database.clone());
                 let made = tokio::task::spawn_blocking(move || server.create_database(&made));
                 made.await.unwrap().unwrap();
@@ -167,6 +180,7 @@ database {{ runMigration = true }}
             folder,
             outside,
             postgres,
+            number,
         }
     }
 
@@ -415,6 +429,8 @@ impl Running {
             Password::new(password),
         );
         options.backoff_max = Duration::from_millis(100);
+        // A busy machine must not break the connection.
+        options.keep_alive_timeout = PATIENCE;
         Client::connect(options).await
     }
 }
@@ -429,6 +445,19 @@ pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, condition: 
     if tokio::time::timeout(PATIENCE, waiting).await.is_err() {
         panic!("in vain: {what}");
     }
+}
+
+/// Waits until the client's node has at least `count` unacknowledged messages for `peer`.
+pub(crate) async fn wait_until_queued(client: &Client, peer: &str, count: u64) {
+    eventually(
+        &format!("{count} messages are queued for {peer}"),
+        async || {
+            let queues = client.diagnostics().await.unwrap().queues;
+            let mut queues = queues.iter();
+            queues.any(|queue| queue.peer == name(peer) && queue.queued >= count)
+        },
+    )
+    .await;
 }
 
 /// Runs a flow to its end.

@@ -17,8 +17,10 @@ use quorate_node::rpc::{
     WebServer,
 };
 use quorate_rpc::api::*;
-use quorate_rpc::{ErrorCode, Options, Password, RpcError};
+use quorate_rpc::{Client, ErrorCode, Options, Password, RpcError};
 use quorate_runtime::{Clock, Entropy, Tasks, Traces};
+use quorate_testkit::logs;
+use quorate_testkit::ports::free_port;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -173,6 +175,11 @@ impl Shared {
     /// Makes these the other nodes of the network.
     pub(crate) fn know(&self, others: Vec<NodeInfo>) {
         self.change(|tables| tables.others = others);
+    }
+
+    /// Whether a call is waiting for a change.
+    pub(crate) fn has_waiter(&self) -> bool {
+        self.changed.receiver_count() > 0
     }
 
     async fn wait<T>(
@@ -672,13 +679,9 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
-    /// On a loopback address of its own, so that nobody takes its port while it is down.
+    /// Listens on a reserved port, so that no other test takes the port while the instance is down.
     pub(crate) fn start(shared: &Arc<Shared>) -> Self {
-        static STARTED: AtomicUsize = AtomicUsize::new(1);
-        let n = STARTED.fetch_add(1, Ordering::SeqCst) % 250;
-        let process = std::process::id();
-        let address = format!("127.{}.{}.{}:0", process >> 8 & 0x7f, process & 0xff, n + 1);
-        Self::start_at(shared, &address, None)
+        Self::start_at(shared, &format!("127.0.0.1:{}", free_port()), None)
     }
 
     pub(crate) fn start_at(
@@ -692,6 +695,7 @@ impl Instance {
     /// With its web door on the same terms.
     pub(crate) fn listening(shared: &Arc<Shared>, listen: ListenOptions) -> Self {
         static BEGUN: AtomicU64 = AtomicU64::new(1);
+        logs::init();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -780,7 +784,7 @@ impl Drop for Instance {
     }
 }
 
-/// Options of an impatient client.
+/// Options of a client that reconnects quickly, and keeps its connection when the machine is busy.
 pub(crate) fn options(addresses: &[SocketAddr], user: &str) -> Options {
     let mut options = Options::new(
         addresses.iter().map(ToString::to_string),
@@ -790,7 +794,27 @@ pub(crate) fn options(addresses: &[SocketAddr], user: &str) -> Options {
     options.call_timeout = PATIENCE;
     options.backoff_min = Duration::from_millis(20);
     options.backoff_max = Duration::from_millis(200);
-    options.keep_alive_interval = Duration::from_millis(200);
-    options.keep_alive_timeout = Duration::from_millis(300);
+    options.connect_timeout = PATIENCE;
+    options.keep_alive_timeout = PATIENCE;
     options
+}
+
+/// Waits until `condition` holds.
+pub(crate) async fn until(condition: impl Fn() -> bool) {
+    let waiting = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let waited = tokio::time::timeout(PATIENCE, waiting).await;
+    waited.expect("the condition holds in time");
+}
+
+/// Connects a client whose calls time out quickly. The short timeout does not apply to connecting.
+pub(crate) async fn client_with_short_timeout(instance: &Instance) -> Client {
+    let mut options = options(&[instance.rpc], "ops");
+    options.call_timeout = Duration::from_secs(1);
+    let client = Client::new(options).unwrap();
+    until(|| client.connected_to().is_some()).await;
+    client
 }

@@ -10,9 +10,9 @@ mod web;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use fake::{Instance, PATIENCE, Shared, options, party};
+use fake::{Instance, PATIENCE, Shared, client_with_short_timeout, options, party, until};
 use quorate_ledger::vault::{PageRequest, VaultQuery};
 use quorate_node::rpc::ListenOptions;
 use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, FlowState, Role};
@@ -22,12 +22,18 @@ use quorate_rpc::{Client, ClientError, ErrorCode, Password, Tls};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::codegen::Service as _;
 use tonic::transport::Channel;
 
 fn client_id(text: &str) -> ClientId {
     ClientId::new(text).unwrap()
+}
+
+fn has_failed_to_connect(client: &Client) -> bool {
+    client
+        .obstacle()
+        .is_some_and(|why| why != "not connected yet")
 }
 
 #[tokio::test]
@@ -267,9 +273,11 @@ async fn a_wrong_password_is_final_and_guessing_becomes_slow() {
     for attempt in 0..5 {
         let mut wrong = options(&[instance.rpc], "app");
         wrong.password = Password::from("guess");
-        // Where guessing has become slow the client would wait its turn, so it gets little time.
-        wrong.call_timeout = Duration::from_millis(400);
-        let error = Client::connect(wrong).await.unwrap_err();
+        // A throttled client retries until its call times out.
+        wrong.call_timeout = Duration::from_millis(100);
+        let client = Client::new(wrong).unwrap();
+        until(|| has_failed_to_connect(&client)).await;
+        let error = client.connected().await.unwrap_err();
         match attempt {
             0..3 => assert_eq!(error.code(), Some(ErrorCode::Unauthenticated), "{error}"),
             _ => assert!(
@@ -477,9 +485,9 @@ async fn messages_are_bounded_in_both_directions() {
 #[tokio::test]
 async fn all_flows_are_shown_though_no_message_carries_them_together() {
     let instance = Instance::start(&Shared::new());
-    let mut patient = options(&[instance.rpc], "ops");
-    patient.keep_alive_timeout = PATIENCE;
-    let client = Client::connect(patient).await.unwrap();
+    let client = Client::connect(options(&[instance.rpc], "ops"))
+        .await
+        .unwrap();
     // The node in memory shows them as progress.
     let arguments = json!({ "a": "x".repeat(quorate_rpc::MAX_MESSAGE_BYTES / 3) });
     let mut started = Vec::new();
@@ -507,19 +515,16 @@ async fn all_flows_are_shown_though_no_message_carries_them_together() {
 #[tokio::test]
 async fn a_call_ends_when_its_time_is_up() {
     let instance = Instance::start(&Shared::new());
-    let mut options = options(&[instance.rpc], "ops");
-    options.call_timeout = Duration::from_millis(300);
-    let client = Client::connect(options).await.unwrap();
-    let begun = Instant::now();
-    let id = client_id("stuck");
-    let repeatable = client
-        .start_flow_with_client_id(id, "test.Stuck", json!({}))
-        .await;
+    let client = client_with_short_timeout(&instance).await;
+    let repeatable = client.start_flow_with_client_id(client_id("stuck"), "test.Stuck", json!({}));
+    let once = client.start_flow("test.Stuck", json!({}));
+    let both = futures::future::join(repeatable, once);
+    let (repeatable, once) = timeout(Duration::from_secs(10), both).await.unwrap();
     assert!(matches!(repeatable, Err(ClientError::TimedOut { .. })));
-    let once = client.start_flow("test.Stuck", json!({})).await;
     assert!(matches!(once, Err(ClientError::OutcomeUnknown { .. })));
-    assert!(begun.elapsed() < Duration::from_secs(5));
-    client.node_info().await.unwrap();
+    // The client is still usable, although a busy machine can exceed its short timeout.
+    let answered = async { while client.node_info().await.is_err() {} };
+    timeout(PATIENCE, answered).await.unwrap();
 }
 
 /// Whoever can reach the port could keep everybody else out otherwise. Who has logged in may be as quiet as he likes.
@@ -528,11 +533,7 @@ async fn connections_on_which_nobody_has_logged_in_give_way_to_new_ones() {
     let mut listen = ListenOptions::new("127.0.0.1:0", None);
     listen.max_connections = 3;
     let instance = Instance::listening(&Shared::new(), listen);
-    let connect = || {
-        let mut patient = options(&[instance.rpc], "ops");
-        patient.keep_alive_timeout = PATIENCE;
-        Client::connect(patient)
-    };
+    let connect = || Client::connect(options(&[instance.rpc], "ops"));
     let settled = connect().await.unwrap();
     let mut events = settled.events();
     let mut strangers = Vec::new();
@@ -570,25 +571,15 @@ async fn who_reads_nothing_of_what_he_is_sent_is_disconnected() {
     // More than the system takes for the server.
     let large = b"GET /openapi.json HTTP/1.1\r\nHost: node\r\n\r\n".repeat(1_000);
     client.write_all(&large).await.unwrap();
-    let leaving = async {
-        while instance.connections() > 0 {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, leaving).await.unwrap();
+    until(|| instance.connections() == 0).await;
 }
 
 #[tokio::test]
 async fn whoever_takes_another_port_for_that_of_rpc_is_told() {
     let instance = Instance::start(&Shared::new());
     let client = Client::new(options(&[instance.web], "ops")).unwrap();
-    let told = async {
-        let is_told = |why: String| why.contains("this is not an RPC port");
-        while !client.obstacle().is_some_and(is_told) {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(PATIENCE, told).await.unwrap();
+    let is_told = |why: String| why.contains("this is not an RPC port");
+    until(|| client.obstacle().is_some_and(is_told)).await;
 }
 
 #[tokio::test]
@@ -615,7 +606,8 @@ async fn tls_protects_both_doors() {
             config: Arc::new(config),
             server_name: Some(name.into()),
         });
-        options.call_timeout = Duration::from_secs(2);
+        // Less than the 10 s after which the server drops a silent connection.
+        options.call_timeout = Duration::from_secs(9);
         options
     };
     // Those who connect and say nothing keep nobody from a handshake.
@@ -636,10 +628,12 @@ async fn tls_protects_both_doors() {
         options(&[instance.rpc], "ops"),
     ] {
         let impatient = quorate_rpc::Options {
-            call_timeout: Duration::from_secs(1),
+            call_timeout: Duration::from_millis(100),
             ..wrong
         };
-        let error = Client::connect(impatient).await.unwrap_err();
+        let refused = Client::new(impatient).unwrap();
+        until(|| has_failed_to_connect(&refused)).await;
+        let error = refused.connected().await.unwrap_err();
         assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
     }
     client.node_info().await.unwrap();

@@ -1,7 +1,5 @@
 //! The web door, by requests as bytes.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -294,7 +292,7 @@ async fn updates_come_by_polling_and_as_events_from_a_cursor_on() {
         .await
     };
     let recording = async {
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        super::fake::until(|| shared.has_waiter()).await;
         shared.record();
     };
     let ((_, batch), ()) = tokio::join!(waiting, recording);

@@ -721,6 +721,9 @@ async fn files_are_picked_up_while_the_node_runs() {
         platform_version: 1,
     };
 
+    // In two pieces, as a slow copy writes it. Loading the map reads the first piece.
+    let bytes = node.signed(1).encode();
+    let path = world.put(&node_info_file(&node.name), &bytes[..bytes.len() / 2]);
     let map = world
         .load()
         .unwrap()
@@ -734,11 +737,7 @@ async fn files_are_picked_up_while_the_node_runs() {
         move |network: &Arc<NetworkSnapshot>| network.party(&name).is_some() == known
     };
 
-    // In two pieces, as a slow copy writes it.
-    let bytes = node.signed(1).encode();
-    let path = world.folder().join(node_info_file(&node.name));
-    std::fs::write(&path, &bytes[..bytes.len() / 2]).unwrap();
-    tokio::time::sleep(Duration::from_millis(30)).await;
+    assert!(network.borrow().party(&node.name).is_none());
     std::fs::write(&path, &bytes).unwrap();
     tokio::time::timeout(patience, network.wait_for(knows(true)))
         .await

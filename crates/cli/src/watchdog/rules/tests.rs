@@ -257,6 +257,8 @@ fn any_event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(quorate_testkit::tier::scale(64, 256)))]
+
     /// Whatever happens: there is at most one child, only a child is signalled, and within any
     /// window there are no more starts than the ceiling allows, and the first one.
     #[test]
