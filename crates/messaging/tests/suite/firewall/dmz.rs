@@ -1,5 +1,6 @@
 //! Floats and bridges with their files.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -22,6 +23,8 @@ const PASSWORD: &str = "linkpass";
 pub(crate) struct Dmz {
     directory: tempfile::TempDir,
     node: TlsParty,
+    /// The link keys of floats and bridges, by the name of their key store.
+    links: BTreeMap<&'static str, TlsParty>,
 }
 
 /// A float, a bridge, or both in one.
@@ -39,15 +42,17 @@ impl Dmz {
         let directory = tempfile::tempdir().unwrap();
         let names = [name("Ledger"), name("Bridge")];
         let mut inner = link_keys::generate(&name("Artemis"), &names, NOW).unwrap();
-        save(directory.path(), "artemis", &inner[1]);
         let names = [name("Float"), name("Bridge"), name("Stranger")];
         let outer = link_keys::generate(&name("Tunnel"), &names, NOW).unwrap();
-        for (name, party) in ["float", "bridge", "stranger"].iter().zip(&outer) {
-            save(directory.path(), name, party);
-        }
+        let mut links: BTreeMap<_, _> = ["float", "bridge", "stranger"]
+            .into_iter()
+            .zip(outer)
+            .collect();
+        links.insert("artemis", inner.swap_remove(1));
         Self {
             directory,
             node: inner.swap_remove(0),
+            links,
         }
     }
 
@@ -58,6 +63,10 @@ impl Dmz {
 
     fn link(&self, whose: &str) -> String {
         let path = self.directory.path();
+        // Saved on first use, because each key store costs a key derivation.
+        if !path.join(format!("{whose}.json")).exists() {
+            save(path, whose, &self.links[whose]);
+        }
         format!(
             "{{ sslKeystore = \"{0}/{whose}.json\", keyStorePassword = {PASSWORD}, \
              trustStoreFile = \"{0}/{whose}-trust.json\", trustStorePassword = {PASSWORD} }}",
@@ -159,7 +168,7 @@ impl Process {
             Configuration::parse(text, "firewall.conf", base, &LoadOptions::default())
                 .unwrap_or_else(|error| panic!("{error}"));
         let audit = base.join(format!("audit-{}.log", free_address().port()));
-        let (tasks, handle) = run(&configuration, &audit);
+        let (tasks, handle) = run(&configuration, &audit).await;
         let tunnel = handle.tunnel_address().unwrap_or(([0, 0, 0, 0], 0).into());
         Self {
             configuration,
@@ -177,7 +186,7 @@ impl Process {
 
     /// Starts it again with the same configuration.
     pub(crate) async fn restart(&mut self) {
-        (self.tasks, self.handle) = run(&self.configuration, &self.audit);
+        (self.tasks, self.handle) = run(&self.configuration, &self.audit).await;
     }
 
     /// Where peers are accepted, as soon as they are.
@@ -210,7 +219,7 @@ impl Process {
     }
 }
 
-fn run(configuration: &Configuration, audit: &Path) -> (Tasks, FirewallHandle) {
+async fn run(configuration: &Configuration, audit: &Path) -> (Tasks, FirewallHandle) {
     let tasks = Tasks::new("");
     let (clock, _) = Clock::manual(NOW.0 * 1_000_000);
     let surroundings = Surroundings {
@@ -219,8 +228,9 @@ fn run(configuration: &Configuration, audit: &Path) -> (Tasks, FirewallHandle) {
         metrics: Metrics::new(),
         audit_log: Some(RollingFile::open(&FileOptions::new(audit)).unwrap()),
     };
-    let firewall =
-        Firewall::prepare(configuration, surroundings).unwrap_or_else(|error| panic!("{error:?}"));
+    let firewall = Firewall::prepare(configuration, surroundings)
+        .await
+        .unwrap_or_else(|error| panic!("{error:?}"));
     let handle = firewall.start(&tasks);
     (tasks, handle)
 }
