@@ -5,6 +5,7 @@
 
 pub(crate) mod takeover;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
@@ -18,7 +19,7 @@ use prost::Message as _;
 use quorate_fabric::crypto_material;
 use quorate_fabric::envelope::{ChannelId, RawEnvelope, sign};
 use quorate_fabric::genesis::{BesideConfigtx, Profile};
-use quorate_fabric::msp::LocalMsp;
+use quorate_fabric::msp::{LocalMsp, Signer, SigningIdentity};
 use quorate_fabric::proto::common::{ChannelHeader, HeaderType};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
@@ -54,8 +55,6 @@ pub(crate) struct OrderersPlan {
     pub(crate) count: usize,
     /// How many there are besides, which belong to the same organisation and to no channel.
     pub(crate) spares: usize,
-    /// How many users may write.
-    pub(crate) users: usize,
     /// Messages in a block.
     pub(crate) max_message_count: u32,
     /// How long a message waits for others.
@@ -70,8 +69,7 @@ pub(crate) struct LocalOrderers {
     pub(crate) orderers: Vec<LocalOrderer>,
     consenters: usize,
     directory: Directory,
-    /// At least one.
-    pub(crate) users: Vec<Arc<LocalMsp>>,
+    user: Arc<LocalMsp>,
     tls: ClientTls,
     /// The text of `configtx.yaml`.
     configtx: String,
@@ -107,7 +105,7 @@ impl LocalOrderers {
                 child: None,
             })
             .collect();
-        crypto_material::generate(&crypto_config(count, plan.users), OffsetDateTime::now_utc())?
+        crypto_material::generate(&crypto_config(count, 1), OffsetDateTime::now_utc())?
             .write(&root.join("crypto"))?;
         let configtx = configtx(plan, &orderers[..plan.count]);
         fs::write(root.join("configtx.yaml"), &configtx)?;
@@ -116,12 +114,7 @@ impl LocalOrderers {
             let text = orderer.configuration(root, plan.committed);
             fs::write(orderer.directory.join("orderer.yaml"), text)?;
         }
-        let user = |number| {
-            let msp =
-                format!("crypto/peerOrganizations/org1.local/users/User{number}@org1.local/msp");
-            LocalMsp::load(&root.join(msp), "Org1MSP").map(Arc::new)
-        };
-        let users = (1..=plan.users).map(user).collect::<Result<_, _>>()?;
+        let user = LocalMsp::load(&root.join("crypto").join(user_msp(1)), "Org1MSP")?;
         let ca = fs::read(root.join(
             "crypto/ordererOrganizations/orderer.local/msp/tlscacerts/tlsca.orderer.local-cert.pem",
         ))?;
@@ -143,7 +136,7 @@ impl LocalOrderers {
             orderers,
             consenters: plan.count,
             directory: place,
-            users,
+            user: Arc::new(user),
             tls,
             configtx,
             genesis: Vec::new(),
@@ -197,7 +190,28 @@ impl LocalOrderers {
 
     /// Whose messages these are.
     pub(crate) fn identity(&self) -> Arc<LocalMsp> {
-        self.users[0].clone()
+        self.user.clone()
+    }
+
+    /// Issues `count` more identities that may write to the channel.
+    ///
+    /// They stay in memory, because writing and deleting a thousand MSP directories takes longer than a benchmark.
+    pub(crate) fn issue_signers(&self, count: usize) -> Result<Vec<SigningIdentity>> {
+        let config = crypto_config(self.orderers.len(), 1 + count);
+        let now = OffsetDateTime::now_utc();
+        let material = crypto_material::extend(&config, &self.path().join("crypto"), now)?;
+        let files: BTreeMap<&Path, &[u8]> = material.files().collect();
+        let signer = |number| {
+            let file = |name: &str| {
+                let path = user_msp(number).join(name);
+                let content = files.get(path.as_path());
+                content.with_context(|| format!("{} was not generated", path.display()))
+            };
+            let certificate = file(&format!("signcerts/User{number}@org1.local-cert.pem"))?;
+            let key = file("keystore/priv_sk")?;
+            Ok(SigningIdentity::from_pem("Org1MSP", certificate, key)?)
+        };
+        (2..2 + count).map(signer).collect()
     }
 
     /// A connection to an orderer, over TLS.
@@ -241,7 +255,7 @@ impl LocalOrderers {
 
 /// A signed message of `bytes` bytes of payload data that begins with `text`.
 pub(crate) fn message(
-    identity: &LocalMsp,
+    identity: &dyn Signer,
     entropy: &Entropy,
     text: &str,
     bytes: usize,
@@ -440,6 +454,11 @@ impl Drop for LocalOrderer {
         // Nobody is left who could be told.
         let _ = self.kill();
     }
+}
+
+/// A user's MSP directory, relative to the directory of the generated keys and certificates.
+fn user_msp(number: usize) -> PathBuf {
+    format!("peerOrganizations/org1.local/users/User{number}@org1.local/msp").into()
 }
 
 fn crypto_config(count: usize, users: usize) -> String {

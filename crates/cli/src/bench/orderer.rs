@@ -177,7 +177,6 @@ async fn prepare(
         keep: false,
         count: arguments.orderers.into(),
         spares,
-        users: signers.into(),
         max_message_count: arguments.block,
         batch_timeout: Duration::from_millis(arguments.batch_timeout),
         committed,
@@ -217,11 +216,17 @@ fn processes(cluster: &LocalOrderers) -> Processes {
 }
 
 /// Signed messages, each beginning with its number.
-fn pool(cluster: &LocalOrderers, count: usize, bytes: u32) -> Result<Arc<Vec<RawEnvelope>>> {
+fn pool(
+    cluster: &LocalOrderers,
+    count: usize,
+    arguments: &Arguments,
+) -> Result<Arc<Vec<RawEnvelope>>> {
+    let signers = cluster.issue_signers(arguments.signers.into())?;
+    let bytes = arguments.bytes as usize;
     let entropy = Entropy::system();
     let one = |number: usize| {
-        let signer = &cluster.users[number % cluster.users.len()];
-        message(signer, &entropy, &format!("{number};"), bytes as usize)
+        let signer = &signers[number % signers.len()];
+        message(signer, &entropy, &format!("{number};"), bytes)
     };
     Ok(Arc::new((0..count).map(one).collect::<Result<_>>()?))
 }
@@ -229,7 +234,7 @@ fn pool(cluster: &LocalOrderers, count: usize, bytes: u32) -> Result<Arc<Vec<Raw
 async fn ordered(arguments: &Arguments) -> Result<ExitCode> {
     let (mut cluster, settings) = prepare(arguments, 0, arguments.committed).await?;
     let (identity, entropy) = (cluster.identity(), Entropy::system());
-    let pool = pool(&cluster, POOL, arguments.bytes)?;
+    let pool = pool(&cluster, POOL, arguments)?;
     cluster.start().await?;
     sleep(IDLE).await;
     let processes = processes(&cluster);

@@ -28,7 +28,6 @@ pub(super) async fn show(directory: Option<PathBuf>, keep: bool) -> Result<ExitC
         keep,
         count: 3,
         spares: 0,
-        users: 1,
         max_message_count: 500,
         batch_timeout: Duration::from_millis(200),
         committed: true,

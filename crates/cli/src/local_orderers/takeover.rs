@@ -84,7 +84,7 @@ impl Takeover {
                 };
                 while may_send(&under_way, next) && due(next).is_zero() {
                     let text = format!("message {next};");
-                    let envelope = message(&identity, &entropy, &text, self.bytes)?;
+                    let envelope = message(&*identity, &entropy, &text, self.bytes)?;
                     if sender.send(envelope).await.is_err() {
                         break;
                     }

@@ -50,7 +50,6 @@ async fn messages_in_blocks_are_told_as_shares_of_what_the_machine_can_do() {
 
 /// Every channel is led again after an end in good order and after `kill -9`, or this would not end.
 #[tokio::test]
-#[ignore = "full tier: every `bench orderer` run first measures the machine for 3 s"]
 async fn fifty_channels_are_joined_and_come_back() {
     let report = bench(&[
         "orderer",
@@ -68,7 +67,6 @@ async fn fifty_channels_are_joined_and_come_back() {
 }
 
 #[tokio::test]
-#[ignore = "full tier: every `bench orderer` run first measures the machine for 3 s"]
 async fn a_new_orderer_has_what_was_stored() {
     let report = bench(&[
         "orderer",
@@ -84,7 +82,6 @@ async fn a_new_orderer_has_what_was_stored() {
 }
 
 #[tokio::test]
-#[ignore = "full tier: every `bench orderer` run first measures the machine for 3 s"]
 async fn nothing_acknowledged_is_lost_with_a_leader_that_is_killed() {
     let report = bench(&["orderer", "--kill-leader", "--committed", "--seconds=3"]).await;
     assert_eq!(report["lost"], 0);

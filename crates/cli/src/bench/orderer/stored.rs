@@ -63,7 +63,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     // A message that is acknowledged stands in a block: nothing has to be counted.
     let (mut cluster, settings) = prepare(arguments, 1, true).await?;
     let disk_bytes_per_second = write(cluster.path())?;
-    let pool = pool(&cluster, POOL.min(count as usize), arguments.bytes)?;
+    let pool = pool(&cluster, POOL.min(count as usize), arguments)?;
     cluster.start().await?;
     store(&cluster, arguments, &pool, count as usize).await?;
     let blocks = cluster.orderers[0].height().await?;
