@@ -592,7 +592,8 @@ impl Inner {
                     .read(location.file, location.offset, location.length)?;
                 let block = format::block(&body).map_err(|_| damaged())?;
                 let number = block.header.as_ref().map_or(0, |header| header.number);
-                (number + 1, location.file, location.end())
+                let next = number.checked_add(1).ok_or_else(damaged)?;
+                (next, location.file, location.end())
             }
             None => (base.first, base.file, 0),
         };

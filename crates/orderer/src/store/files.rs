@@ -130,9 +130,17 @@ impl Readers {
     /// The `length` bytes at `offset` of file `number`.
     pub(super) fn read(&self, number: u32, offset: u64, length: u32) -> Result<Bytes, StoreError> {
         let file = self.file(number)?;
+        let io = |error| StoreError::io("read", path(&self.folder, number), error);
+        // The length may come from a corrupt index, so check it before allocating.
+        let size = file.metadata().map_err(io)?.len();
+        if u64::from(length) > size.saturating_sub(offset) {
+            return Err(io(std::io::Error::new(
+                std::io::ErrorKind::UnexpectedEof,
+                format!("{length} bytes at offset {offset} exceed the file size of {size} bytes"),
+            )));
+        }
         let mut bytes = vec![0; length as usize];
-        file.read_exact_at(&mut bytes, offset)
-            .map_err(|error| StoreError::io("read", path(&self.folder, number), error))?;
+        file.read_exact_at(&mut bytes, offset).map_err(io)?;
         Ok(bytes.into())
     }
 

@@ -286,7 +286,7 @@ impl Scan<'_> {
                         break;
                     }
                     Found::CutOff { reason } => {
-                        let next = place.height + 1;
+                        let next = place.height.saturating_add(1);
                         let may_be_torn = self.synced.is_none_or(|synced| next >= synced);
                         self.cut(&place, size, reason, may_be_torn)?;
                         return Ok(place);

@@ -934,6 +934,56 @@ fn a_damaged_index_entry_is_made_anew_while_the_chain_is_used() {
 }
 
 #[test]
+fn index_entry_longer_than_its_file_is_rejected_before_allocation() {
+    let place = Place::with(&small(5));
+    let store = place.store().unwrap();
+    let (index, _) = index::Index::open(&place.chain()).unwrap();
+    let mut location = index.get(1).unwrap().unwrap();
+    location.length = u32::MAX;
+    index.put(1, &location).unwrap();
+    match store.read(1) {
+        Err(StoreError::Io { source, .. }) => {
+            assert!(source.to_string().contains("exceed the file size"));
+        }
+        other => panic!("expected an I/O error, found {other:?}"),
+    }
+}
+
+#[test]
+fn index_repair_rejects_the_largest_block_number() {
+    let place = Place::with(&small(5));
+    let store = place.store().unwrap();
+    // Entry 1 points to a block numbered `u64::MAX`, and entry 2 needs repair.
+    let mut block = small(1)[0].block();
+    block.header.as_mut().unwrap().number = u64::MAX;
+    let record = fabrics_record(&block);
+    fs::write(place.file(0), &record).unwrap();
+    let location = index::Location {
+        file: 0,
+        offset: 1,
+        length: u32::from(record[0]),
+        checksum: 0,
+    };
+    let (index, _) = index::Index::open(&place.chain()).unwrap();
+    index.put(1, &location).unwrap();
+    index.truncate(2).unwrap();
+    assert!(matches!(store.read(2), Err(StoreError::Index { .. })));
+}
+
+#[test]
+fn truncated_record_at_the_largest_block_number_does_not_overflow() {
+    let place = Place::with(&small(1));
+    let base = base::Base {
+        first: u64::MAX,
+        ..Default::default()
+    };
+    base.write(&place.chain()).unwrap();
+    fs::write(place.file(0), [0x80]).unwrap();
+    fs::write(place.file(1), []).unwrap();
+    assert_eq!(damaged(place.store()), (place.file(0), 0));
+}
+
+#[test]
 fn a_copy_grows_with_its_chain_and_is_a_chain_itself() {
     let blocks = with_configuration(60);
     let (place, store) = in_small_files(&blocks[..30]);
