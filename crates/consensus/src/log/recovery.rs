@@ -68,12 +68,13 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(Shelf, Vec<Recovered>), LogErr
             .map_err(io("read"))?;
         let salt = match record::peek_start(start) {
             Some((salt, record::VERSION)) => salt,
-            Some((_, version)) => {
+            // A newest segment with nothing after its start record holds no data, and its version may be torn.
+            Some((_, version)) if !newest || length > START_LENGTH as u64 => {
                 let file = disk.locate(&name);
                 return Err(LogError::UnsupportedVersion { file, version });
             }
             // The start record is torn or damaged, so the scan stops there and the salt is not used.
-            None => Salt::default(),
+            _ => Salt::default(),
         };
         let scanned = scan(
             &mut reader,

@@ -346,6 +346,19 @@ fn a_flipped_bit_in_what_was_durable_is_refused_with_its_place() {
 }
 
 #[test]
+fn start_record_torn_before_its_version_is_discarded() {
+    let disk = SimDisk::new(5);
+    drop(open(&disk).unwrap());
+    let file = disk.open(&segments(&disk)[0]).unwrap();
+    let length = super::record::START_LENGTH;
+    file.truncate(length as u64).unwrap();
+    let version_offset = 34;
+    let zeros = vec![0; length - version_offset];
+    file.write_at(version_offset as u64, &zeros).unwrap();
+    open(&disk).unwrap();
+}
+
+#[test]
 fn a_missing_segment_is_noticed() {
     let disk = SimDisk::new(4);
     filled(&disk, 60);
