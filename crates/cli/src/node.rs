@@ -328,12 +328,18 @@ fn failed(error: &anyhow::Error, reason: Reason) -> ExitCode {
 /// Runs the node until it has stopped.
 async fn serve(arguments: Arguments, configuration: NodeConfiguration) -> Result<ExitCode> {
     let started = Instant::now();
-    // The log is the other one's.
-    in_use::retry(
-        |error| matches!(error, NodeError::AlreadyRunning { .. }),
-        || async { control::check_alone(&configuration.base_directory) },
-    )
-    .await?;
+    // This comes before logging starts, because the log file belongs to the other process.
+    let check_alone = || async { control::check_alone(&configuration.base_directory) };
+    let is_running = |error: &NodeError| matches!(error, NodeError::AlreadyRunning { .. });
+    if check_alone().await.is_err_and(|error| is_running(&error)) {
+        let timeout = in_use::TIMEOUT;
+        let message = "another node is using this directory";
+        let _ = writeln!(
+            io::stderr(),
+            "quorate: {message}; waiting up to {timeout:?} for it to exit"
+        );
+    }
+    in_use::retry(is_running, check_alone).await?;
     let host = host::host_name().unwrap_or_else(|_| "localhost".to_owned());
     let log_file = configuration
         .base_directory

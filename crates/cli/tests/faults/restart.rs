@@ -88,11 +88,18 @@ async fn node_waits_for_the_control_socket_and_ports() -> Result<()> {
     let ports = hold_ports(&[ports.operations, ports.p2p, ports.rpc, ports.web])?;
 
     let mut server = Server::start(node.command(&["--log-to-console"]), &node.directory)?;
-    // The node has no log yet, but it probes the socket by connecting.
-    timeout(PATIENCE, control.accept()).await??;
+    // The node probes the socket by connecting, and keeps doing so while the socket accepts.
+    for _ in 0..3 {
+        timeout(PATIENCE, control.accept()).await??;
+    }
     drop(control);
     server.release_ports(ports).await?;
-    server.wait_for_line(&["started up and registered"]).await
+    server
+        .wait_for_line(&["another node is using this directory; waiting"])
+        .await?;
+    server.wait_for_line(&["started up and registered"]).await?;
+    drop(server);
+    network.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
