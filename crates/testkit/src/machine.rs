@@ -1,7 +1,7 @@
 //! Shares the machine between tests that start real processes.
 //!
-//! Most of these tests wait for conditions and can run beside each other: they hold [`shared`]. A test that asserts an upper
-//! bound on a real duration needs the CPUs to itself: it holds [`exclusive`].
+//! Most of these tests wait for conditions and can run beside each other. A test that asserts a tight upper bound on a real
+//! duration needs the CPUs to itself: it holds [`exclusive`], and the other tests of its binary hold [`shared`].
 //!
 //! `cargo test` runs one test binary at a time with a thread per test, so a lock in the process is enough. nextest runs each
 //! test in its own process and schedules them by the test group `exclusive` in `.config/nextest.toml`. [`exclusive`] checks that

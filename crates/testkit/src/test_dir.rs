@@ -12,7 +12,8 @@ const LOGS_VARIABLE: &str = "TEST_LOGS";
 /// Lines of each log that go into the test's output.
 const TAIL_LINES: usize = 20;
 
-/// A temporary directory for the processes that a test starts. Dropping it saves its log files and then deletes it.
+/// A temporary directory for the processes that a test starts. Dropping it saves its log files. It is then deleted,
+/// unless the thread is panicking: the databases and ledgers of a failed test may be the only evidence.
 ///
 /// Log files are those named `log` or `*.log`, at any depth. They are copied to `$TEST_LOGS/<test>/`, by default
 /// `target/test-logs/<test>/`, and their last lines are printed. That happens whatever the result, because a destructor cannot
@@ -21,6 +22,7 @@ const TAIL_LINES: usize = 20;
 pub struct TestDir {
     directory: TempDir,
     test: String,
+    keep: bool,
 }
 
 impl TestDir {
@@ -40,7 +42,17 @@ impl TestDir {
         let test = std::env::var("NEXTEST_TEST_NAME")
             .unwrap_or_else(|_| thread.name().unwrap_or("unnamed").to_owned());
         let test = test.replace("::", ".");
-        Ok(Self { directory, test })
+        Ok(Self {
+            directory,
+            test,
+            keep: false,
+        })
+    }
+
+    /// Sets whether the directory is kept even without a panic. A test that can fail by returning an error sets this at its
+    /// start and clears it at its end.
+    pub fn set_keep(&mut self, keep: bool) {
+        self.keep = keep;
     }
 
     /// The absolute path.
@@ -73,6 +85,8 @@ impl AsRef<Path> for TestDir {
 impl Drop for TestDir {
     fn drop(&mut self) {
         save_logs(self.path(), &self.destination());
+        self.directory
+            .disable_cleanup(self.keep || std::thread::panicking());
     }
 }
 
@@ -145,6 +159,7 @@ mod tests {
         assert_eq!(read("node/log.1.log").as_deref(), Some("first"));
         assert_eq!(read("node/log").as_deref(), Some("second"));
         assert_eq!(read("node/database"), None);
-        assert!(!path.exists());
+        assert!(path.join("node/database").exists());
+        fs::remove_dir_all(path).unwrap();
     }
 }

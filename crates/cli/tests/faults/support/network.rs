@@ -46,7 +46,7 @@ pub(crate) const WAIT: Duration = Duration::from_secs(3);
 pub(crate) const LONG_WAIT: Duration = Duration::from_secs(120);
 /// How long after the interval a takeover must be over.
 pub(crate) const TAKEOVER: Duration = Duration::from_secs(10);
-/// The same bound on a machine that is otherwise idle.
+/// The typical value of that delay. Only a test that holds `machine::exclusive` may require it of every takeover.
 pub(crate) const PROMPT_TAKEOVER: Duration = Duration::from_secs(4);
 
 /// Where the nodes keep what is durable.
@@ -146,18 +146,12 @@ pub(crate) struct Network {
     directory: TestDir,
 }
 
-impl Drop for Network {
-    fn drop(&mut self) {
-        if let Some(postgres) = &self.postgres {
-            let _ = fs::write(self.path().join("postgres.log"), postgres.log());
-        }
-    }
-}
-
 impl Network {
     /// Makes everything that the processes need to start; starts none of them.
     pub(crate) async fn make(engine: Engine, nodes: &[NodePlan]) -> Result<Self> {
-        let directory = TestDir::new()?;
+        let mut directory = TestDir::new()?;
+        // Until `finish`: these tests fail by returning an error, not by panicking.
+        directory.set_keep(true);
         let postgres = match engine {
             Engine::Sqlite => None,
             Engine::Postgres => {
@@ -362,7 +356,9 @@ impl Network {
 
     /// Stops every process in an orderly way, at the end of a test.
     pub(crate) async fn finish(mut self) -> Result<()> {
-        self.stop().await
+        self.stop().await?;
+        self.directory.set_keep(false);
+        Ok(())
     }
 }
 
