@@ -1,7 +1,7 @@
 //! Clusters of our orderers and another one: a consenter on etcd's Raft and grpc-go, which are most of what other orderers see
 //! of Fabric's own (`tests/etcd`).
 //!
-//! It is built once, into cargo's folder for the files of tests. `QUORATE_OTHER_ORDERER` names a program to run in its place;
+//! It is built once, into cargo's folder for the files of tests. `TEST_OTHER_ORDERER` names a program to run in its place;
 //! it is started and asked as Fabric's orderer is.
 
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ const BY_SNAPSHOT: &str = "Catching up with snapshot taken at block [";
 fn other_program() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| {
-        if let Some(given) = env::var_os("QUORATE_OTHER_ORDERER") {
+        if let Some(given) = env::var_os("TEST_OTHER_ORDERER") {
             return given.into();
         }
         let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("etcd");

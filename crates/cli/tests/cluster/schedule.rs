@@ -47,7 +47,8 @@ const KINDS: [Fault; 11] = [
     Fault::LongAbsence,
 ];
 
-/// The faults that the default tier injects into five orderers, where they hit two at once. Three orderers get all others.
+/// The faults that the default tier injects into five orderers, where they hit two at once.
+/// The tests with three orderers inject the remaining kinds.
 const DOUBLE_FAULTS: [Fault; 3] = [Fault::KillMinority, Fault::Silence, Fault::Cut];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

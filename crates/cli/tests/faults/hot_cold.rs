@@ -69,22 +69,22 @@ enum Kind {
 
 impl Kind {
     /// Faults after which the standby must wait for the lease to expire.
-    const OF_A_MACHINE: [Self; 2] = [Self::Crash, Self::Stop];
-    const OF_A_PROCESS: [Self; 5] = [
+    const MACHINE_FAULTS: [Self; 2] = [Self::Crash, Self::Stop];
+    const PROCESS_FAULTS: [Self; 5] = [
         Self::Kill,
         Self::Terminate,
         Self::HandOver,
         Self::KillCold,
         Self::KillBoth,
     ];
-    const OF_A_DATABASE_CONNECTION: [Self; 4] = [
+    const DATABASE_CONNECTION_FAULTS: [Self; 4] = [
         Self::DatabaseSilent,
         Self::DatabaseCut,
         Self::DatabaseSilentForBoth,
         Self::DatabaseCutForBoth,
     ];
     /// Faults that are not specific to one node.
-    const OF_ALL: [Self; 4] = [
+    const NETWORK_WIDE_FAULTS: [Self; 4] = [
         Self::DatabaseStop,
         Self::DatabaseCrash,
         Self::PeerSilent,
@@ -116,22 +116,22 @@ const NODES: [&str; 2] = ["PartyB", "Notary"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_machine_faults() -> Result<()> {
-    inject_once(&Kind::OF_A_MACHINE).await
+    inject_once(&Kind::MACHINE_FAULTS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_process_faults() -> Result<()> {
-    inject_once(&Kind::OF_A_PROCESS).await
+    inject_once(&Kind::PROCESS_FAULTS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_database_connection_faults() -> Result<()> {
-    inject_once(&Kind::OF_A_DATABASE_CONNECTION).await
+    inject_once(&Kind::DATABASE_CONNECTION_FAULTS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn payments_survive_database_server_and_peer_faults() -> Result<()> {
-    inject_once(&Kind::OF_ALL).await
+    inject_once(&Kind::NETWORK_WIDE_FAULTS).await
 }
 
 /// Injects each of `kinds` once, alternating between the two nodes.
@@ -139,7 +139,7 @@ async fn inject_once(kinds: &[Kind]) -> Result<()> {
     let mut chance = Chance::seeded();
     let nodes = NODES.into_iter().cycle().skip(chance.below(NODES.len()));
     let faults = kinds.iter().zip(nodes).map(|(kind, node)| {
-        let hits_all = Kind::OF_ALL.contains(kind);
+        let hits_all = Kind::NETWORK_WIDE_FAULTS.contains(kind);
         (*kind, if hits_all { "all" } else { node })
     });
     inject(faults.collect(), chance).await.map(drop)
@@ -148,13 +148,13 @@ async fn inject_once(kinds: &[Kind]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: every fault on each node in one long schedule"]
 async fn whatever_fails_no_payment_is_lost_or_doubled_and_one_writes_at_a_time() -> Result<()> {
-    let of_a_node = Kind::OF_A_PROCESS
+    let node_faults = Kind::PROCESS_FAULTS
         .into_iter()
-        .chain(Kind::OF_A_MACHINE)
-        .chain(Kind::OF_A_DATABASE_CONNECTION);
-    let schedule = of_a_node
+        .chain(Kind::MACHINE_FAULTS)
+        .chain(Kind::DATABASE_CONNECTION_FAULTS);
+    let schedule = node_faults
         .flat_map(|kind| NODES.map(|node| (kind, node)))
-        .chain(Kind::OF_ALL.map(|kind| (kind, "all")));
+        .chain(Kind::NETWORK_WIDE_FAULTS.map(|kind| (kind, "all")));
     let times = inject(schedule.collect(), Chance::seeded()).await?;
     let all: Vec<Duration> = times.into_values().flatten().collect();
     let late = all

@@ -3,6 +3,7 @@
 use std::process::Stdio;
 
 use quorate_testkit::test_dir::TestDir;
+use quorate_testkit::tier;
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -29,15 +30,9 @@ async fn run(arguments: &[&str]) -> Value {
 
 #[tokio::test]
 async fn messages_in_blocks_are_told_as_shares_of_what_the_machine_can_do() {
-    let report = bench(&[
-        "orderer",
-        "--orderers=1",
-        "--seconds=3",
-        "--warmup=0",
-        "--rate=100",
-        "--signers=3",
-    ])
-    .await;
+    let arguments = ["orderer", "--orderers=1", "--seconds=3", "--warmup=0"];
+    let light_load: &[&str] = tier::scale(&["--rate=100", "--signers=3"], &[]);
+    let report = bench(&[&arguments, light_load].concat()).await;
     let number = |name: &str| report[name].as_f64().unwrap();
     for share in ["Verification", "Sync", "Tls"] {
         assert!(number(&format!("shareOf{share}Limit")) > 0.0, "{report}");

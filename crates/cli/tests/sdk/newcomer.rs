@@ -49,8 +49,6 @@ fn the_first_page_of_the_guide_works_as_it_stands() {
     let status = Command::new("timeout")
         .args([PATIENCE_SECONDS, "bash", "-c", &script])
         .env("PATH", path)
-        // A node would read it as a configuration override.
-        .env_remove("QUORATE_SDK_MODULES")
         .current_dir(folder.path())
         .stdin(Stdio::null())
         .stdout(output.try_clone().unwrap())

@@ -1,7 +1,7 @@
 //! Node, and the packages from the npm registry that the scripts need.
 //!
 //! The packages are installed once, by the exact versions and hashes of `tests/sdk/package-lock.json`, into cargo's
-//! folder for the files of tests; the source tree stays as it is. `QUORATE_SDK_MODULES` names a `node_modules` folder
+//! folder for the files of tests; the source tree stays as it is. `TEST_SDK_MODULES` names a `node_modules` folder
 //! that has them already, for machines that reach no registry.
 
 use std::env;
@@ -59,7 +59,7 @@ pub(crate) fn run(scenario: &str, orderer: &Orderer, count: u64) -> Value {
 fn packages() -> &'static Path {
     static PACKAGES: OnceLock<PathBuf> = OnceLock::new();
     PACKAGES.get_or_init(|| {
-        if let Some(given) = env::var_os("QUORATE_SDK_MODULES") {
+        if let Some(given) = env::var_os("TEST_SDK_MODULES") {
             return PathBuf::from(given);
         }
         let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("sdk");
@@ -98,7 +98,7 @@ fn within(patience: Duration, command: &mut Command) -> String {
         .spawn()
         .unwrap_or_else(|error| {
             let program = command.get_program();
-            panic!("{program:?} cannot be started ({error}); scripts/prepare test installs it")
+            panic!("{program:?} cannot be started ({error}); scripts/prepare full installs it")
         });
     let mut output = child.stdout.take().expect("the output is piped");
     let reader = thread::spawn(move || {

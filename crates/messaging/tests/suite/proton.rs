@@ -1,5 +1,5 @@
 //! Interoperation with Qpid Proton, in both directions: AMQP as somebody else has understood it. Needs a Python with its
-//! `proton` module, named by the variable `QUORATE_PROTON_PYTHON`; otherwise that of the system, for which Debian has it.
+//! `proton` module, named by the variable `TEST_PROTON_PYTHON`; otherwise that of the system, for which Debian has it.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -44,7 +44,7 @@ fn write_keys(folder: &Path, keys: &NodeKeys) {
 
 fn peer(folder: &Path, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
     let python =
-        std::env::var("QUORATE_PROTON_PYTHON").unwrap_or_else(|_| "/usr/bin/python3".to_owned());
+        std::env::var("TEST_PROTON_PYTHON").unwrap_or_else(|_| "/usr/bin/python3".to_owned());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/proton/peer.py");
     let mut command = Command::new(python);
     command

@@ -478,11 +478,14 @@ async fn a_node_that_shuts_down_gracefully_ends_its_flows_first() {
         .unwrap();
     // Without draining, flows are continued by whoever starts next.
     let asking = client.start_flow("test.Ask", question).await.unwrap();
+    let nap = client.start_flow("test.Nap", json!({ "millis": 500 }));
+    let nap = nap.await.unwrap();
     client.graceful_shutdown(false).await.unwrap();
     a.stopped().await;
     let b = world.start("PartyB").await;
     let a = world.start("PartyA").await;
     assert_eq!(asking.result(PATIENCE).await.unwrap(), json!(2));
+    assert_eq!(nap.result(PATIENCE).await.unwrap(), json!(500));
     for node in [a, b] {
         node.stop().await;
     }

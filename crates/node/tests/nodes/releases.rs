@@ -103,6 +103,11 @@ async fn a_node_changes_its_release_and_its_tables_while_peers_pay() {
     let question = json!({ "peer": name("PartyC"), "millis": 1 });
     let asking = owner.start_flow_with_client_id(client_id.clone(), "test.Ask", question);
     asking.await.unwrap();
+    // The next release must also wake a flow that is asleep.
+    let nap_id = ClientId::new("nap").unwrap();
+    let nap = json!({ "millis": 5_000 });
+    let nap = owner.start_flow_with_client_id(nap_id.clone(), "test.Nap", nap);
+    nap.await.unwrap();
 
     // The other machine gets the next release, which does not start before the tables are as it needs them.
     let cold = world.copy("PartyB", "PartyB-two", |text| {
@@ -153,6 +158,8 @@ async fn a_node_changes_its_release_and_its_tables_while_peers_pay() {
     let c = world.start("PartyC").await;
     let asking = owner.reattach_flow_with_client_id(client_id).await.unwrap();
     assert_eq!(asking.result(PATIENCE).await.unwrap(), json!(2));
+    let nap = owner.reattach_flow_with_client_id(nap_id).await.unwrap();
+    assert_eq!(nap.result(PATIENCE).await.unwrap(), json!(5_000));
     pay(&owner, "15.00", "PartyA").await.unwrap();
     has(&owner, 4_500).await;
 

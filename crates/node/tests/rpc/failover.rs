@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_ledger::vault::Cursor;
 use quorate_rpc::api::{FlowId, FlowKey, FlowState, NetworkMapChange};
@@ -360,7 +360,10 @@ async fn a_silent_server_is_noticed_and_left() {
     let mut events = client.events();
     assert_eq!(client.connected_to().unwrap().0, front.to_string());
     silence.send(true).unwrap();
+    let begun = Instant::now();
     client.node_info().await.unwrap();
+    let elapsed = begun.elapsed();
+    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     match event(&mut events).await {
         Event::Disconnected { reason, .. } => assert_eq!(reason, "the node is silent"),
         other => panic!("{other:?}"),

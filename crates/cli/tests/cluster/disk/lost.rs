@@ -110,7 +110,8 @@ async fn an_old_disk_without_its_log_elects_nobody_while_those_who_know_are_away
     network.run(old).await;
     network.run(other).await;
     let before = load.acknowledged();
-    sleep(tier::scale(1, 4) * Rules::default().takeover()).await;
+    let window = tier::scale(2, 4) * Rules::default().takeover();
+    load.at_high_rate(sleep(window)).await;
     assert_eq!(
         load.acknowledged(),
         before,

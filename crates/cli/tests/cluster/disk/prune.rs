@@ -100,6 +100,19 @@ async fn running_orderer_moves_old_blocks_to_the_archive() {
     let archive = tempfile::tempdir().unwrap();
     let load = Load::start(&network, &[0], 2, 61);
     prune_running(&mut network, &load, 0, archive.path()).await;
+    load.stop().await;
+
+    let orderer = &mut network.orderers[0];
+    orderer.kill();
+    let output = done(orderer, &["verify"]);
+    assert!(output.contains("intact"), "{output}");
+
+    orderer.lose("");
+    done(
+        orderer,
+        &["restore", "--offline", "--from", text(archive.path())],
+    );
+    assert!(block_file(orderer, 0).exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -251,7 +251,7 @@ async fn an_orderer_that_others_call_elsewhere_than_clients_comes_and_goes_with_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; the previous test covers separate listeners"]
+#[ignore = "full tier: a slower variant of `an_orderer_that_others_call_elsewhere_*`"]
 async fn orderers_that_others_call_elsewhere_are_told_apart_on_one_host() {
     let mut network = Network::start(5, 3, &Rules::default()).await;
     let old = [0, 1, 2];
@@ -424,7 +424,7 @@ async fn who_has_a_join_block_only_joins_when_it_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; the previous test covers an interrupted join"]
+#[ignore = "full tier: a slower variant of `who_has_a_join_block_only_*`"]
 async fn who_has_the_first_blocks_only_goes_on_with_the_orderers_of_its_join_block() {
     let mut network = Network::start(4, 1, &Rules::default()).await;
     network.leader(&[0]).await;
@@ -466,7 +466,7 @@ async fn who_has_the_first_blocks_only_goes_on_with_the_orderers_of_its_join_blo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; the next test and `members` cover removal of an absent consenter"]
+#[ignore = "full tier: a slower variant of `who_knows_no_consenter_any_more_*`"]
 async fn a_consenter_that_was_removed_while_it_was_down_comes_back_and_is_added_again() {
     let mut network = Network::start(4, 4, &Rules::default()).await;
     let all = [0, 1, 2, 3];
