@@ -296,6 +296,8 @@ async fn who_is_slow_is_left_for_whoever_may_be_faster() {
     let (fast, quickly) = serve(1, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&slow, &fast]);
     puller.tried = BTreeSet::from([fast]);
+    // Slowness is measured per batch. A batch that ends by size just before `SLOW` has elapsed would hide it.
+    puller.options.buffer_bytes = VERIFIED_TOGETHER;
     assert_whole(&pull_all(puller).await);
     let streams = |of: &Behaviour| of.streams.load(Ordering::Relaxed);
     assert_eq!((streams(&slowly), streams(&quickly)), (1, 1));
