@@ -235,14 +235,17 @@ impl Updates {
         let name = text(case, "name");
         let request = bytes(&format!("config-updates/{}", text(case, "file")));
         let line = line(self.orderer(1)).await;
-        // Between two leaders nobody can be asked.
+        let expected = &case["answer"];
+        // After a change of leader, an orderer first has no leader, and then counts too few active nodes until the new
+        // leader reports them. Both rejections are temporary and change nothing, so the update is sent again.
         let (status, info) = until(name, async || {
             let (status, info) = line.submit(request.clone()).await;
             let leaderless = status == 503 && info == "no Raft leader";
-            (!leaderless).then_some((status, info))
+            let undercounted =
+                info.contains("nodes are alive") && !same_text(&info, text(expected, "info"));
+            (!leaderless && !undercounted).then_some((status, info))
         })
         .await;
-        let expected = &case["answer"];
         if expected["status"] != status || !same_text(&info, text(expected, "info")) {
             self.differences.push(format!(
                 "{name}: {status} `{info}`\n    recorded {} `{}`",

@@ -185,21 +185,32 @@ impl Network {
         self.switch.runs(number, process);
     }
 
-    /// The one that orders, as it says itself, once there is one among these.
+    /// Waits until one of these orderers is the leader and all that are running know it. Returns the leader's number.
+    ///
+    /// A restarted orderer learns of the leader only when the leader reconnects. Until then it rejects requests, although
+    /// the channel has a leader.
     pub(crate) async fn leader(&self, among: &[usize]) -> usize {
         self.leader_in(CHANNEL, among).await
     }
 
-    /// The same of another channel.
+    /// [`Self::leader`] for another channel.
     pub(crate) async fn leader_in(&self, channel: &str, among: &[usize]) -> usize {
-        let what = format!("{channel} has a leader");
+        let what = format!("orderers {among:?} agree on the leader of {channel}");
         until(&what, async || {
-            for number in among {
-                if self.orderers[*number].leads_in(channel).await {
-                    return Some(*number);
+            let mut leader = None;
+            let mut known = Vec::new();
+            for &number in among {
+                let orderer = &self.orderers[number];
+                if !orderer.runs() {
+                    continue;
+                }
+                known.push(orderer.known_leader(channel).await?);
+                if orderer.leads_in(channel).await {
+                    leader = Some(number);
                 }
             }
-            None
+            known.dedup();
+            leader.filter(|_| known.len() == 1)
         })
         .await
     }
@@ -600,6 +611,16 @@ ChannelParticipation:
     pub(crate) async fn leads_in(&self, channel: &str) -> bool {
         let metric = format!("consensus_etcdraft_is_leader{{channel=\"{channel}\"}}");
         self.metric(&metric).await == Some(1)
+    }
+
+    /// The Raft id of the channel's leader according to this orderer, or `None` if it knows no leader.
+    pub(crate) async fn known_leader(&self, channel: &str) -> Option<u64> {
+        let response = timeout(Duration::from_secs(5), self.operations("/readyz")).await;
+        let response = response.ok()?.ok()?;
+        let (_, body) = response.split_once("\r\n\r\n")?;
+        let report: serde_json::Value = serde_json::from_str(body).ok()?;
+        let leader = report["channels"][channel]["leader"].as_u64()?;
+        (leader != 0).then_some(leader)
     }
 
     /// How often the leader of a channel has changed, as it has seen it.
