@@ -232,16 +232,31 @@ impl LocalOrderers {
         Ok(client.calls(MAX_MESSAGE_BYTES))
     }
 
-    /// Which orderer leads, as the others see it.
+    /// Waits until all running consenters report the same leader, and that leader is running. Returns its index.
+    ///
+    /// A follower reports no leader during an election, and still reports a killed leader until it detects the failure.
     pub(crate) async fn leader(&self) -> Result<usize> {
-        for orderer in self.orderers.iter().filter(|one| one.child.is_some()) {
-            if let Some(leader) = orderer.leader().await
+        let consenters = &self.orderers[..self.consenters];
+        let began = Instant::now();
+        loop {
+            let mut reported = Vec::new();
+            for orderer in consenters.iter().filter(|one| one.child.is_some()) {
+                reported.push(orderer.leader().await);
+            }
+            reported.dedup();
+            if let [Some(leader)] = reported[..]
                 && let Some(index) = (leader as usize).checked_sub(1)
+                && consenters.get(index).is_some_and(|one| one.child.is_some())
             {
                 return Ok(index);
             }
+            ensure!(
+                began.elapsed() < PATIENCE,
+                "the orderers did not agree on a running leader within {} s",
+                PATIENCE.as_secs()
+            );
+            sleep(POLL).await;
         }
-        bail!("no orderer knows a leader")
     }
 
     /// Ends every process in an orderly way, and takes the files away unless they are to be kept.
