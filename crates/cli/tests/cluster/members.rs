@@ -248,6 +248,8 @@ async fn an_orderer_leaves_the_channel_and_joins_again() {
     network.orderers[one].join(&genesis).await;
     load.progress(50).await;
     network.level(&all).await;
+    // The next election needs its vote. It can have all blocks before it votes again.
+    network.orderers[one].takes_clients().await;
 
     // The leader leaves and joins with the first block.
     let leader = network.leader(&all).await;

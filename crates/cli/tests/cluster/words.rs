@@ -4,8 +4,8 @@ use crate::support::network::{Network, Rules};
 use crate::support::until;
 
 /// So many orderers, which also log what Fabric's do at level DEBUG.
-async fn talkative(count: usize) -> Network {
-    let mut network = Network::draw_up(count, count, &Rules::default(), |_| ()).await;
+async fn talkative(count: usize, rules: &Rules) -> Network {
+    let mut network = Network::draw_up(count, count, rules, |_| ()).await;
     for number in 0..count {
         network.orderers[number].log_level("info:orderer.consensus.etcdraft=debug");
         network.run(number).await;
@@ -30,7 +30,8 @@ async fn says(network: &Network, number: usize, words: &[&str]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_leader_names_those_that_are_left() {
     let all = [0, 1, 2];
-    let mut network = talkative(3).await;
+    // The new leader must stay until it has logged the active nodes.
+    let mut network = talkative(3, &Rules::stable_leader()).await;
     let lost = network.leader(&all).await;
     let left: Vec<usize> = all.into_iter().filter(|number| *number != lost).collect();
     network.orderers[lost].kill();
@@ -48,7 +49,7 @@ async fn the_next_leader_names_those_that_are_left() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_two_steps_down_and_says_how_small_the_cluster_is() {
-    let mut network = talkative(2).await;
+    let mut network = talkative(2, &Rules::default()).await;
     let leader = network.leader(&[0, 1]).await;
     network.orderers[1 - leader].kill();
     let down = format!(

@@ -183,7 +183,7 @@ async fn inject(mut schedule: Schedule, mut chance: Chance) -> Result<Takeovers>
             .with_database_gate(),
     ];
     let mut network = Network::make(Engine::Postgres, &plan).await?;
-    network.start().await?;
+    start(&mut network).await?;
     let b = Payer {
         client: network.client_with_short_timeouts("PartyB")?,
         recipient: network.machine("PartyA").name.clone(),
@@ -194,7 +194,7 @@ async fn inject(mut schedule: Schedule, mut chance: Chance) -> Result<Takeovers>
         recipient: network.machine("PartyB").name.clone(),
         prefix: "from A",
     };
-    let witness = Witness::of(&b.client).await?;
+    let witness = Witness::of(&b.client, &mut network).await?;
     issue(&a.client, coins, EACH).await?;
     issue(&b.client, coins, EACH).await?;
 
@@ -393,6 +393,32 @@ async fn restart_database(network: &Network, crash: bool, down: Duration) -> Res
     Ok(())
 }
 
+/// Starts all machines. Unlike [`Network::start`], this tolerates a holder that stalls and loses its short lease.
+async fn start(network: &mut Network) -> Result<()> {
+    until("the first machine of each node", PATIENCE, async || {
+        let mut inactive = Vec::new();
+        for machine in &mut network.machines {
+            if machine.label.ends_with("/1") {
+                machine.spawn()?;
+                if machine.role().await.as_deref() != Some("active") {
+                    inactive.push(format!(
+                        "{} is not active:\n{}",
+                        machine.label,
+                        machine.tail()
+                    ));
+                }
+            }
+        }
+        Ok(if inactive.is_empty() {
+            Ok(())
+        } else {
+            Err(inactive.join("\n"))
+        })
+    })
+    .await?;
+    recover(network, &[]).await.map(drop)
+}
+
 /// Starts again whatever has ended, as a supervisor does, until every node has one hot machine and the others stand by,
 /// and payments in both directions are settled.
 async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
@@ -433,6 +459,8 @@ async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
 struct Witness {
     told: watch::Receiver<Told>,
     tasks: [JoinHandle<Result<()>>; 2],
+    /// The number of lease generations when the client had connected.
+    initial_terms: usize,
 }
 
 #[derive(Debug, Default)]
@@ -451,9 +479,11 @@ impl Drop for Witness {
 }
 
 impl Witness {
-    async fn of(client: &Client) -> Result<Self> {
+    async fn of(client: &Client, network: &mut Network) -> Result<Self> {
         let mut tracker = client.vault_track(TrackFrom::Now).await?;
         let mut events = client.events();
+        let mut books = Books::open(&network.machine("PartyB").database).await?;
+        let initial_terms = books.terms().await?.len();
         let sender = watch::Sender::new(Told::default());
         let told = sender.subscribe();
         let of_events = sender.clone();
@@ -487,6 +517,7 @@ impl Witness {
         Ok(Self {
             told,
             tasks: [listening, tracking],
+            initial_terms,
         })
     }
 
@@ -520,7 +551,7 @@ impl Witness {
             told.connects
         );
         ensure!(
-            terms.len() == 1 || told.disconnects > 0,
+            terms.len() == self.initial_terms || told.disconnects > 0,
             "the client was not told of any loss"
         );
         Ok(())

@@ -8,15 +8,14 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_fabric::block;
 use quorate_orderer::backup::chain_folder;
-use quorate_orderer::grpc::Position;
 use quorate_orderer::store::Walk;
 use quorate_testkit::ports::RecordedPorts;
 use serde_json::Value;
 
-use crate::single::{TIME_WINDOW, none, seek};
+use crate::single::{TIME_WINDOW, none};
 use crate::support::replay::{self, Differences, cases};
 use crate::support::{
-    Delivery, Door, Identity, Line, Node, Orderer, bytes, fixtures, same_text, text, until,
+    Door, Identity, Line, Node, Orderer, bytes, fixtures, same_text, text, until,
 };
 
 const CHANNEL: &str = "fixture";
@@ -79,6 +78,7 @@ async fn three_orderers_and_then_no_leader_answer_as_recorded() {
     }
 
     let mut dead = Vec::new();
+    let leader = orderers[0].leader(CHANNEL).await;
     for case in cases(&recorded, "deliver", "no-leader") {
         if text(case, "name") == "leader-lost-while-waiting" {
             let kill = async {
@@ -92,7 +92,7 @@ async fn three_orderers_and_then_no_leader_answer_as_recorded() {
     for case in cases(&recorded, "broadcast", "no-leader") {
         differences.extend(replay::broadcast(&line, case).await);
     }
-    orderers[0].says("Raft leader changed: 2 -> 0").await;
+    orderers[0].loses_leader(CHANNEL, leader).await;
 
     for node in dead {
         orderers.push(node.start().await);
@@ -127,10 +127,9 @@ async fn all_is_measured(orderers: &[Orderer]) {
 
 /// A block of an orderer as it has it.
 async fn fetch(orderer: &Orderer, number: u64) -> Bytes {
-    let mut call = line(orderer).await.deliver().await;
-    let position = Position::Number(number);
-    call.send(seek(CHANNEL, position, position, 0));
-    call.block().await.encoded().clone()
+    let line = line(orderer).await;
+    let block = crate::system::fetch(&line, CHANNEL, number).await;
+    block.encoded().clone()
 }
 
 /// A cluster through all recorded config updates.
@@ -210,21 +209,14 @@ impl Updates {
             let name = text(case, "name");
             let expected = &case["broadcast_answer"];
             if expected.is_object() {
-                let (status, info) = line.submit(request).await;
+                let (status, info) = line.submit_with_retry(request).await;
                 if expected["status"] != status || text(expected, "info") != info {
                     let what = format!("{name}: {status} `{info}`, recorded {expected}");
                     self.differences.push(what);
                 }
                 continue;
             }
-            let mut call = line.deliver().await;
-            call.send(request);
-            let status = loop {
-                match call.delivery().await.unwrap() {
-                    Delivery::Block(_) => {}
-                    Delivery::Status(status) => break status,
-                }
-            };
+            let (_, status) = line.deliver_with_retry(request).await;
             if case["deliver_status"]["status"] != status {
                 self.differences.push(format!("{name}: {status}"));
             }
@@ -385,13 +377,14 @@ async fn step_answers_as_recorded() {
     until("the halted chain serves again", async || {
         let log = follower.log();
         let (_, after) = log.split_once("cowardly halting")?;
-        after.contains("Raft leader changed: 0 -> 2").then_some(())
+        after.contains("Raft leader changed: 0 -> ").then_some(())
     })
     .await;
     assert!(!follower.log().contains("is not what it was"));
     assert!(!follower.log().contains("is lost"));
+    let leader = follower.leader(CHANNEL).await;
     drop(orderers);
-    follower.says("Raft leader changed: 2 -> 0").await;
+    follower.loses_leader(CHANNEL, leader).await;
     for case in last {
         differences.extend(step(&follower, case).await);
     }

@@ -20,10 +20,11 @@ const CREATED: &str = "fixturetx";
 
 /// A block as an orderer has it.
 pub(crate) async fn fetch(line: &Line, channel: &str, number: u64) -> StoredBlock {
-    let mut call = line.deliver().await;
     let position = Position::Number(number);
-    call.send(seek(channel, position, position, 0));
-    call.block().await
+    let request = seek(channel, position, position, 0);
+    let (blocks, status) = line.deliver_with_retry(request).await;
+    assert_eq!(status, 200, "block {number} of {channel}");
+    blocks.into_iter().next().unwrap()
 }
 
 fn creation(block: &Block) -> CreatedChannel {

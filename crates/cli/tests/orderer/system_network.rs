@@ -298,23 +298,11 @@ impl Network {
     }
 
     async fn chain(&self, number: usize, channel: &str, height: u64) -> Vec<StoredBlock> {
-        let mut call = self.line(number).await.deliver().await;
-        call.send(seek(
-            channel,
-            Position::Oldest,
-            Position::Number(height - 1),
-            0,
-        ));
-        let mut chain = Vec::new();
-        loop {
-            match call.delivery().await.unwrap() {
-                Delivery::Block(block) => chain.push(block),
-                Delivery::Status(status) => {
-                    assert_eq!(status, 200, "{channel} of orderer{number}");
-                    return chain;
-                }
-            }
-        }
+        let request = seek(channel, Position::Oldest, Position::Number(height - 1), 0);
+        let line = self.line(number).await;
+        let (chain, status) = line.deliver_with_retry(request).await;
+        assert_eq!(status, 200, "{channel} of orderer{number}");
+        chain
     }
 
     /// That an orderer leaves a channel to others, with so many blocks.
@@ -453,7 +441,7 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     let height = network.orderer(0).height(SYSTEM).await;
     let ask = async |number: usize| {
         let line = network.line(number).await;
-        line.submit(creation("delta", None)).await
+        line.submit_with_retry(creation("delta", None)).await
     };
     let answers = tokio::join!(ask(0), ask(1), ask(2));
     let answers = [answers.0, answers.1, answers.2];
@@ -789,8 +777,11 @@ async fn an_orderer_left_behind_by_changes_of_members_finds_its_way() {
     network.run(4).await;
     network.serves(4, SYSTEM).await;
     // Those whom the fourth knows go, or fall behind: only the fifth can lead, whom it does not know.
+    let height = network.orderer(0).height(SYSTEM).await;
     network.kill(0);
     network.transaction(4, SYSTEM).await;
+    // The acknowledgement comes before the block. Without the block, orderer0 is not behind and can win the election.
+    network.orderer(4).reaches(SYSTEM, height + 1).await;
     network.same(SYSTEM, &[1, 2, 4]).await;
     network.kill(1);
     network.kill(2);

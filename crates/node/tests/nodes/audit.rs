@@ -178,12 +178,15 @@ async fn windows_of_the_active_instance_remove_what_is_outdated() {
             ),
         )
         .await;
+    // Each counter is updated after its commit, and the two tasks may remove their rows in different windows.
+    let calls = r#"removed_rows_total{task="rpc-audit"}"#;
     eventually("the old ones are gone", || async {
         let messages = r#"removed_rows_total{task="processed-messages"}"#;
-        audit(&store, &all).await.len() == 2 && measured(messages).await == 2
+        audit(&store, &all).await.len() == 2
+            && measured(messages).await == 2
+            && measured(calls).await >= 3
     })
     .await;
-    let calls = r#"removed_rows_total{task="rpc-audit"}"#;
     assert_eq!(measured(calls).await, 3);
     a.stop().await;
 }

@@ -133,10 +133,9 @@ async fn a_flow_with_damaged_rows_waits_with_its_mail() {
     let flow = asking.unwrap().id().clone();
     wait_until_queued(&a.client().await, "PartyB", 1).await;
     a.stop().await;
-    let origin = "UPDATE flows SET origin = ";
-    world
-        .sql("Damaged", &format!("{origin}'?' || origin"))
-        .await;
+    // A notary health check may be running at any time, and its row must stay intact.
+    let set_origin = |to: &str| format!("UPDATE flows SET origin = {to} WHERE class = 'test.Ask'");
+    world.sql("Damaged", &set_origin("'?' || origin")).await;
 
     let b = world.start("PartyB").await;
     let a = world.start("Damaged").await;
@@ -155,9 +154,7 @@ async fn a_flow_with_damaged_rows_waits_with_its_mail() {
         queues.iter().all(|queue| queue.queued == 0)
     })
     .await;
-    world
-        .sql("Damaged", &format!("{origin}substr(origin, 2)"))
-        .await;
+    world.sql("Damaged", &set_origin("substr(origin, 2)")).await;
     assert!(client.retry_flow(flow.clone()).await.unwrap());
     let key = FlowKey::Flow(flow);
     let result = client.flow_result(key, PATIENCE).await.unwrap();
@@ -414,7 +411,15 @@ async fn a_party_becomes_known_while_the_node_runs() {
     })
     .await;
     assert_eq!(next().await, name("PartyB"));
-    pay(&client_a, "4", "PartyB").await.unwrap();
+    // A separate task passes the new network map to flows, so RPC can show the party first.
+    eventually("flows can find the party", || async {
+        match pay(&client_a, "4", "PartyB").await {
+            Ok(_) => true,
+            Err(error) if error.to_string().contains("not known") => false,
+            Err(error) => panic!("{error}"),
+        }
+    })
+    .await;
     eventually("the money has arrived", || async {
         balance(&client_b).await == 400
     })

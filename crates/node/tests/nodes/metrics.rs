@@ -51,11 +51,13 @@ async fn flows_and_messages_are_measured_on_both_sides() {
 
     let b = world.start("PartyB").await;
     paying.result(PATIENCE).await.unwrap();
+    // The gauges are sampled once a second, so an empty queue may be a sample from before the last message was queued.
     eventually("the peer has accepted everything", || async {
-        to_b("queue_length").await == Some(0.0) && to_b("connected").await == Some(1.0)
+        to_b("queue_length").await == Some(0.0)
+            && to_b("connected").await == Some(1.0)
+            && to_b("first_message_age_seconds").await == Some(0.0)
     })
     .await;
-    assert_eq!(to_b("first_message_age_seconds").await, Some(0.0));
     assert!(measured(&a, "quorate_p2p_send_seconds_count").await > Some(0.0));
 
     // PartyB has started nothing: what has ended there is the flow that answers.

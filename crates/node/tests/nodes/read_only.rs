@@ -50,9 +50,12 @@ enterpriseConfiguration {{ readOnlyMode = true }}
         let address = configuration.rpc.address.to_string();
         Client::connect(Options::new([address], "admin", Password::new("secret")))
     };
-    eventually("it answers", || async { reader().await.is_ok() }).await;
+    // The node publishes its role after it has opened its ports.
+    eventually("it is read-only", async || {
+        reports.role().await == "read-only"
+    })
+    .await;
     let reader = reader().await.unwrap();
-    assert_eq!(reports.role().await, "read-only");
     // Its watchdog leaves it alone.
     assert!(reports.answer(Question::Check).await.ok);
     let diagnostics = reader.diagnostics().await.unwrap();

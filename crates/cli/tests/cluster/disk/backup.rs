@@ -163,6 +163,7 @@ async fn a_channel_whose_consenters_have_all_lost_their_logs_goes_on_from_the_lo
     assert!(refused.said.contains("goes on already"), "{}", refused.said);
     network.run(last).await;
     network.level(&all).await;
+    serves(&network, last).await;
     // It counts again.
     network.orderers[first[0]].kill();
     load.progress(50).await;

@@ -202,6 +202,7 @@ async fn a_rotten_consensus_log_is_refused_and_can_be_moved_away() {
     fs::rename(folder, folder.with_file_name("_log.damaged")).unwrap();
     network.run(rotten).await;
     network.level(&all).await;
+    serves(&network, rotten).await;
     // Once it has caught up it counts again.
     network.orderers[leader].kill();
     load.progress(50).await;

@@ -103,8 +103,11 @@ fn segment(orderer: &Orderer, newest: bool) -> PathBuf {
 }
 
 /// Waits until the orderer can be asked for the chain again, as a consenter.
+///
+/// Also waits until it votes. A consenter that lost its log can be active and have all blocks before that.
 async fn serves(network: &Network, number: usize) {
     network.orderers[number]
         .becomes("consenter", "active")
         .await;
+    network.orderers[number].takes_clients().await;
 }

@@ -676,9 +676,10 @@ async fn without_a_leader_nothing_is_changed_and_it_is_said_why() {
     for away in [1, 2] {
         network.orderers[away].kill();
     }
+    let once = Operator::of(&network, 0).without_retries();
     // It takes a while until the last one knows that it is alone.
     until("the last one has no leader", async || {
-        let ended = operator.remove(1).await;
+        let ended = once.remove(1).await;
         assert_eq!(ended.code, 1, "{}{}", ended.out, ended.err);
         ended
             .err

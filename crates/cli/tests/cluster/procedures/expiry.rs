@@ -274,6 +274,8 @@ async fn a_cluster_with_separate_listeners_whose_certificates_have_all_expired_i
         (refuses && with.log().contains("tls: bad certificate")).then_some(())
     })
     .await;
+    // Orderer 1 may have acknowledged the envelopes before orderer 0 wrote their block.
+    network.level(&[0, 1]).await;
     assert!(without.height().await < with.height().await);
     network.orderers[2].set(SHIFT, "48h");
     restart_at(&mut network, 2, AFTER).await;

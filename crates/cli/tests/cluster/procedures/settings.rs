@@ -224,7 +224,8 @@ async fn a_channel_whose_ticks_allow_no_leader_is_brought_back() {
         assert!(log.contains(DANGER), "{log}");
     }
     let mend = ["set", "--tick-interval", "500ms", "--wait"];
-    operator
+    Operator::of(&network, 0)
+        .without_retries()
         .channel(&mend)
         .await
         .refused(&["a channel without a leader cannot be changed"]);

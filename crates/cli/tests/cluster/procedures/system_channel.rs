@@ -221,6 +221,10 @@ async fn who_is_started_again_without_its_new_certificate_says_so() {
         .channel(&[&rotate[..], &["--wait"]].concat())
         .await
         .well(&["start it again"]);
+    // `--wait` does not wait for the rotated consenter. Without the config block it would restart as a consenter.
+    for channel in [SYSTEM, CHANNEL] {
+        network.level_in(channel, &[0, 1, 2]).await;
+    }
     network.orderers[2].stop().await;
     network.run(2).await;
     for channel in [SYSTEM, CHANNEL] {

@@ -7,6 +7,7 @@ use quorate_testkit::clock;
 use tokio::process::Command;
 
 use crate::support::network::{CHANNEL, Network};
+use crate::support::until;
 
 /// How a run of the program ended.
 #[derive(Debug)]
@@ -27,6 +28,13 @@ impl Ended {
     pub(crate) fn refused(&self, words: &[&str]) -> &Self {
         assert_eq!(self.code, 1, "{}{}", self.out, self.err);
         self.says(words)
+    }
+
+    /// Whether the command failed because an orderer knew no leader.
+    fn failed_without_leader(&self) -> bool {
+        let no_block = self.err.contains("no orderer gives a block")
+            && self.err.contains("SERVICE_UNAVAILABLE");
+        self.code == 1 && (no_block || self.err.contains("knows no leader"))
     }
 
     fn says(&self, words: &[&str]) -> &Self {
@@ -51,6 +59,8 @@ pub(crate) struct Operator {
     first: usize,
     channel: String,
     clock: Option<&'static str>,
+    /// Whether a channel command is repeated while an orderer knows no leader.
+    waits_for_leader: bool,
 }
 
 const ORDERER_ORG: &str = "crypto/ordererOrganizations/orderer.test";
@@ -71,6 +81,7 @@ impl Operator {
             first,
             channel: CHANNEL.to_owned(),
             clock: None,
+            waits_for_leader: true,
         }
     }
 
@@ -86,6 +97,14 @@ impl Operator {
     pub(crate) fn on(self, channel: &str) -> Self {
         Self {
             channel: channel.to_owned(),
+            ..self
+        }
+    }
+
+    /// Runs each command once. For tests that expect the channel to have no leader.
+    pub(crate) fn without_retries(self) -> Self {
+        Self {
+            waits_for_leader: false,
             ..self
         }
     }
@@ -152,6 +171,8 @@ impl Operator {
         ]
     }
 
+    /// The commands fail at once if an orderer knows no leader, as after a restart or during an election. Such a command is
+    /// repeated. It continues where it stopped, so the result includes the standard output of all attempts.
     async fn channel_as(&self, arguments: &[&str], who: &[&str]) -> Ended {
         let roots = format!("{ORDERER_ORG}/users/Admin@orderer.test/tls/ca.crt");
         let mut all = vec!["channel"];
@@ -159,7 +180,18 @@ impl Operator {
         all.extend(["-c", &self.channel, "-o", self.address(self.first)]);
         all.extend(["--tls-ca", &roots]);
         all.extend(who);
-        self.run(&all).await
+        let mut out = String::new();
+        let last = until("the orderers know a leader", async || {
+            let ended = self.run(&all).await;
+            out.push_str(&ended.out);
+            if self.waits_for_leader && ended.failed_without_leader() {
+                println!("retrying {arguments:?}: {}", ended.err);
+                return None;
+            }
+            Some(ended)
+        })
+        .await;
+        Ended { out, ..last }
     }
 
     /// Adds an orderer, lets it join and waits until it orders.

@@ -204,22 +204,30 @@ impl Network {
                 if !orderer.runs() {
                     continue;
                 }
-                known.push(orderer.known_leader(channel).await?);
+                // Only Quorate reports the leader in `/readyz`.
+                if orderer.program.is_none() {
+                    known.push(orderer.known_leader(channel).await?);
+                }
                 if orderer.leads_in(channel).await {
                     leader = Some(number);
                 }
             }
             known.dedup();
-            leader.filter(|_| known.len() == 1)
+            leader.filter(|_| known.len() <= 1)
         })
         .await
     }
 
     /// Waits until all of these have as many blocks as the one with the most has now; that number.
     pub(crate) async fn level(&self, among: &[usize]) -> u64 {
+        self.level_in(CHANNEL, among).await
+    }
+
+    /// [`Self::level`] for another channel.
+    pub(crate) async fn level_in(&self, channel: &str, among: &[usize]) -> u64 {
         let mut heights = Vec::new();
         for number in among {
-            heights.push(self.orderers[*number].height().await);
+            heights.push(self.orderers[*number].height_in(channel).await);
         }
         let highest = *heights.iter().max().unwrap();
         for (number, _) in among
@@ -229,8 +237,8 @@ impl Network {
         {
             let orderer = &self.orderers[*number];
             until(
-                &format!("orderer{number} has {highest} blocks"),
-                async || (orderer.height().await >= highest).then_some(()),
+                &format!("orderer{number} has {highest} blocks of {channel}"),
+                async || (orderer.height_in(channel).await >= highest).then_some(()),
             )
             .await;
         }
@@ -586,9 +594,13 @@ ChannelParticipation:
 
     /// How many blocks it has.
     pub(crate) async fn height(&self) -> u64 {
-        self.describe()
-            .await
-            .map_or(0, |described| described.height)
+        self.height_in(CHANNEL).await
+    }
+
+    /// [`Self::height`] for another channel.
+    async fn height_in(&self, channel: &str) -> u64 {
+        let described = self.participation().info(channel).await;
+        described.map_or(0, |described| described.height)
     }
 
     /// Waits until it is this to the channel, with this status.

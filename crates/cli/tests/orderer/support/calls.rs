@@ -17,7 +17,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Request, Streaming};
 
-use super::{PATIENCE, fixture};
+use super::{PATIENCE, fixture, until};
 
 const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
 const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
@@ -163,6 +163,35 @@ impl Line {
         let mut call = self.broadcast().await;
         call.send(envelope);
         call.answer().await.unwrap()
+    }
+
+    /// Like [`Self::submit`], but retries while the orderer has no leader. That rejection has no side effects.
+    pub(crate) async fn submit_with_retry(&self, envelope: Bytes) -> (i32, String) {
+        until("the orderer has a leader", async || {
+            let (status, info) = self.submit(envelope.clone()).await;
+            let leaderless = status == 503 && info == "no Raft leader";
+            (!leaderless).then_some((status, info))
+        })
+        .await
+    }
+
+    /// Sends a Deliver request for a finite range. Returns the blocks and the final status.
+    ///
+    /// Retries after status 503, which an orderer returns while it has no leader.
+    pub(crate) async fn deliver_with_retry(&self, request: Bytes) -> (Vec<StoredBlock>, i32) {
+        until("Deliver returns a status other than 503", async || {
+            let mut call = self.deliver().await;
+            call.send(request.clone());
+            let mut blocks = Vec::new();
+            let status = loop {
+                match call.delivery().await.unwrap() {
+                    Delivery::Block(block) => blocks.push(block),
+                    Delivery::Status(status) => break status,
+                }
+            };
+            (status != 503).then_some((blocks, status))
+        })
+        .await
     }
 }
 

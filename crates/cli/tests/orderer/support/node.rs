@@ -316,6 +316,36 @@ impl Orderer {
         .await;
     }
 
+    /// The Raft id of the channel's leader according to `/readyz`, or 0 if this orderer knows no leader.
+    ///
+    /// Returns `None` if the request fails or the orderer is not a consenter of the channel.
+    async fn reported_leader(&self, channel: &str) -> Option<u64> {
+        let door = Door::plain(self.operations_port());
+        let answer = door.try_ask("GET", "/readyz", &[], b"").await.ok()?;
+        let report: serde_json::Value = serde_json::from_str(&answer.body).ok()?;
+        report["channels"][channel]["leader"].as_u64()
+    }
+
+    /// Waits until this orderer knows the channel's leader. Returns the leader's Raft id.
+    pub(crate) async fn leader(&self, channel: &str) -> u64 {
+        until(&format!("{channel} has a leader"), async || {
+            self.reported_leader(channel).await.filter(|id| *id != 0)
+        })
+        .await
+    }
+
+    /// Waits until this orderer has no leader and has logged the loss of the leader with Raft id `leader`.
+    ///
+    /// The log line alone is not sufficient, because an earlier election may have produced the same line.
+    pub(crate) async fn loses_leader(&self, channel: &str, leader: u64) {
+        until(&format!("{channel} has no leader"), async || {
+            (self.reported_leader(channel).await == Some(0)).then_some(())
+        })
+        .await;
+        self.says(&format!("Raft leader changed: {leader} -> 0"))
+            .await;
+    }
+
     /// Waits for a text in the log.
     pub(crate) async fn says(&self, words: &str) {
         let what = format!("the log says `{words}`");

@@ -83,6 +83,11 @@ pub(crate) async fn deliver(
     let mut blocks: Vec<u64> = Vec::new();
     let mut statuses = Vec::new();
     let blocks_expected: Vec<u64> = numbers(&case["blocks"]);
+    let height = case["height_before"].as_u64().unwrap_or(0);
+    let stored = blocks_expected
+        .iter()
+        .filter(|number| **number < height)
+        .count();
     let statuses_expected: Vec<i64> = case["statuses"]
         .as_array()
         .unwrap()
@@ -91,7 +96,10 @@ pub(crate) async fn deliver(
         .collect();
     let mut differences = Differences::new();
     while blocks.len() < blocks_expected.len() || statuses.len() < statuses_expected.len() {
-        if let Some(happens) = meanwhile.take() {
+        // A slow orderer can be silent before it has sent the blocks that it already has. Wait for them first.
+        if blocks.len() >= stored
+            && let Some(happens) = meanwhile.take()
+        {
             loop {
                 match call.soon().await {
                     Some(Got::Message(message)) => note(message, &mut blocks, &mut statuses),
