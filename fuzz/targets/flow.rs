@@ -184,7 +184,7 @@ fn start() -> FlowStart {
     }
 }
 
-/// The flow whose journal is in `crates/flow/tests/golden/checkpoint-v1.json`.
+/// The flow whose journal is in `crates/node/flow/tests/golden/checkpoint-v1.json`.
 #[derive(Serialize, Deserialize)]
 struct Script {}
 

@@ -12,7 +12,7 @@ use quorate_runtime::http;
 use crate::watchdog::{HELD, MISCONFIGURED};
 
 /// The guide's page with a section for every code.
-const PAGE: &str = include_str!("../../../docs/guide/node-does-not-run.md");
+const PAGE: &str = include_str!("../../../docs/reference/error-codes.md");
 
 /// The exit code of an error that may have gone when the node is started again.
 const FAILED: u8 = 1;
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn every_code_is_explained() {
         let here = include_str!("reasons.rs").split("#[cfg(test)]").next();
-        let source = [include_str!("../../node/src/reason.rs"), here.unwrap()].concat();
+        let source = [include_str!("../../node/server/src/reason.rs"), here.unwrap()].concat();
         let codes: Vec<_> = ["passing(\"", "lasting(\"", "code: \""]
             .iter()
             .flat_map(|before| source.split(before).skip(1))

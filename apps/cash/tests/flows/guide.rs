@@ -1,4 +1,4 @@
-//! The application of `docs/guide/write-an-app.md`, whole. The guide quotes it piece by piece, and
+//! The application of `docs/tutorials/write-an-app.md`, whole. The guide quotes it piece by piece, and
 //! a test below compares.
 
 use std::sync::Arc;
@@ -289,7 +289,7 @@ fn a_promise_is_made_and_kept() {
 /// Every piece of code in the guide is code of this file.
 #[test]
 fn the_guide_quotes_this_application() {
-    let guide = include_str!("../../../../docs/guide/write-an-app.md");
+    let guide = include_str!("../../../../docs/tutorials/write-an-app.md");
     let source = include_str!("guide.rs").replace("pub(crate) ", "pub ");
     let blocks: Vec<&str> = guide
         .split("```rust\n")

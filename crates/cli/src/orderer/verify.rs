@@ -135,7 +135,7 @@ pub(super) fn shown(report: &Report) -> String {
     }
     if !report.is_intact() {
         text.push_str(
-            "  what to do: docs/guide/orderer-operations.md, \"A damaged ledger\": restore it from a backup; or, if \
+            "  what to do: docs/how-to/operate-an-orderer.md, \"A damaged ledger\": restore it from a backup; or, if \
              there is none, have the running orderer leave the channel and join it again (`quorate channel remove`, then `join` \
              with the channel's newest configuration block): it fetches the blocks from the others\n",
         );

@@ -15,7 +15,7 @@ use super::commands::{Failure, Next, Session, Sink, instead_of};
 use super::output::Format;
 
 #[allow(dead_code)]
-#[path = "../../../node/tests/rpc/fake.rs"]
+#[path = "../../../node/server/tests/rpc/fake.rs"]
 mod fake;
 
 use fake::{Instance, Shared, options};

@@ -2,7 +2,7 @@
 //! and what `Step` answers to callers of all kinds.
 //!
 //! They listen where the recorded channel says, so only one of these tests runs at a time ([`RecordedPorts`]). What we do otherwise on
-//! purpose is in `docs/decisions/0008-unlike-fabrics-orderer.md`.
+//! purpose is in `docs/decisions/0008-differences-from-fabric.md`.
 
 use bytes::Bytes;
 use prost::Message as _;

@@ -15,7 +15,7 @@ const PATIENCE_SECONDS: &str = "120";
 fn commands() -> String {
     let page = Path::new(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/guide/network.md"
+        "/../../docs/tutorials/first-network.md"
     ));
     let page = fs::read_to_string(page).unwrap();
     let blocks = page.split("```sh\n").skip(1);

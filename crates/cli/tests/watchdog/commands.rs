@@ -150,7 +150,7 @@ fn a_migration_that_hangs_is_ended_and_another_one_runs() {
 /// One database user owns the tables, and the node has another one: by the SQL and the commands of the guide.
 #[test]
 fn an_administrator_migrates_and_the_node_works_with_fewer_rights() {
-    let guide = include_str!("../../../../docs/guide/database.md");
+    let guide = include_str!("../../../../docs/how-to/database.md");
     let (_, script) = guide.split_once("```sql\n").unwrap();
     let (script, _) = script.split_once("```").unwrap();
     let (roles, schema) = script.split_once("\\connect party_b\n").unwrap();

@@ -1,4 +1,4 @@
-//! The procedures of `docs/guide/reconfigure.md`, in its order and by its commands, on clusters of real `quorate orderer`
+//! The procedures of `docs/how-to/reconfigure-a-channel.md`, in its order and by its commands, on clusters of real `quorate orderer`
 //! processes while clients submit in *committed* mode: nothing that was acknowledged may be lost, all chains must be the
 //! same, and what is dangerous must be refused before anything is sent.
 
