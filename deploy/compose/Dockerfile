@@ -1,9 +1,10 @@
-# The program alone. Build from the root of the repository:
+# An image that contains only the quorate binary. Build it from the repository root:
 #
 #   cargo build --release --bin quorate
 #   docker build -f deploy/compose/Dockerfile -t quorate target/release
 #
-# The commit that `quorate --version` reports is compiled in. Without a git checkout, set QUORATE_REVISION for `cargo build`.
+# The commit that `quorate --version` reports is compiled in. Without a git checkout, set
+# QUORATE_REVISION for `cargo build`.
 FROM debian:bookworm-slim
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates \

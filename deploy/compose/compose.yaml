@@ -1,5 +1,6 @@
-# PartyA, a notary, and PartyB on two "machines" behind HAProxy, with one PostgreSQL for both.
-# For trying, not for production: everything is on one host, and the keys are development keys.
+# A sample network: PartyA, a notary, and PartyB as a hot-cold pair behind HAProxy. The two PartyB
+# instances share one PostgreSQL database. Do not use it in production: everything runs on one host,
+# with development keys.
 #
 #   cargo build --release --bin quorate
 #   docker build -f deploy/compose/Dockerfile -t quorate target/release
@@ -10,7 +11,7 @@
 #   cp -r network/PartyB network/PartyB-2
 #   docker compose up
 #
-# The containers run as user 1000, to whom the folders in network/ must belong.
+# The containers run as user 1000, which must own the directories in network/.
 
 x-node: &node
   image: quorate

@@ -1,18 +1,18 @@
-# One hot-cold node on Kubernetes: two pods of a stateful set, of which one serves. The pod that
-# stands by is not ready, so that services and load balancers lead to the other.
+# A hot-cold node on Kubernetes: a StatefulSet with one active pod and one standby pod. The standby
+# never reports ready, so Services and load balancers route only to the active pod.
 #
-# What must exist before:
-#   * a PostgreSQL server outside of this file
-#   * the secret quorate-node with database-password, key-store-password, trust-store-password
-#   * the secret quorate-certificates with the files of the node's certificates folder
-#   * the config map quorate-network with node.conf, network-parameters, and one entry for each
-#     file of additional-node-infos
+# Prerequisites:
+#   * a PostgreSQL server (not defined in this file)
+#   * the Secret quorate-node, with database-password, key-store-password and trust-store-password
+#   * the Secret quorate-certificates, with the files of the node's certificates directory
+#   * the ConfigMap quorate-network, with node.conf, network-parameters and one entry for each
+#     file in additional-node-infos
 #
 # kubectl create secret generic quorate-certificates --from-file=certificates/
 # kubectl create configmap quorate-network --from-file=node.conf --from-file=network-parameters \
 #     --from-file=additional-node-infos/
 #
-# The names of the pods are the default of machineName, and tell the instances apart.
+# The instances are distinguished by machineName, which defaults to the pod name.
 apiVersion: v1
 kind: Service
 metadata:
@@ -26,7 +26,7 @@ spec:
     - { name: rpc, port: 10003, targetPort: rpc }
     - { name: web, port: 10004, targetPort: web }
 ---
-# The stateful set's own service, for names of single pods; also of those that are not ready.
+# The StatefulSet's headless Service. It gives each pod a DNS name, even if the pod is not ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -45,10 +45,11 @@ metadata:
 spec:
   serviceName: quorate-node-pods
   replicas: 2
-  # A standby never becomes ready, so that nothing may wait for it.
+  # The standby never becomes ready, so pod management must not wait for readiness.
   podManagementPolicy: Parallel
   updateStrategy:
-    # An upgrade is an operator's: delete the pod that stands by, hand over, delete the other one.
+    # Upgrade manually: delete the standby pod, fail over to its replacement, then delete the other
+    # pod.
     type: OnDelete
   selector:
     matchLabels: { app: quorate-node }
@@ -57,7 +58,7 @@ spec:
       labels: { app: quorate-node }
     spec:
       terminationGracePeriodSeconds: 60
-      # The variables that Kubernetes makes for services begin like those that override node.conf.
+      # Service link variables would start with QUORATE_, the prefix of node.conf overrides.
       enableServiceLinks: false
       securityContext:
         runAsUser: 1000
@@ -71,7 +72,8 @@ spec:
               labelSelector:
                 matchLabels: { app: quorate-node }
       initContainers:
-        # The node writes its log, its own node info and its control socket into its directory.
+        # The base directory must be writable: it holds the node's log, its node info file and its
+        # control socket.
         - name: base-directory
           image: quorate
           command: ["sh", "-c"]
@@ -106,12 +108,13 @@ spec:
             - { name: rpc, containerPort: 10003 }
             - { name: web, containerPort: 10004 }
             - { name: operations, containerPort: 10006 }
-          # Migrations and the taking up of flows come first.
+          # Allow time for schema migrations and for restoring flows from their checkpoints.
           startupProbe:
             httpGet: { path: "/healthz?exclude=lease", port: operations }
             periodSeconds: 5
             failureThreshold: 60
-          # A pod that stands by and cannot reach the database serves as soon as it can. To start it again would take longer.
+          # The lease check is excluded. A standby that cannot reach the database can take over as
+          # soon as the database is back, and a restart would only delay that.
           livenessProbe:
             httpGet: { path: "/healthz?exclude=lease", port: operations }
             periodSeconds: 5

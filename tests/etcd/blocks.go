@@ -17,14 +17,14 @@ import (
 	"github.com/golang/protobuf/proto"
 )
 
-// The types of messages that an orderer distinguishes.
+// Header types that this orderer distinguishes.
 const (
 	typeConfig       = 1
 	typeConfigUpdate = 2
 	typeSeek         = 5
 )
 
-// newBlock is the block that follows the one with this header, as a leader proposes it.
+// newBlock creates the block after previous, with empty metadata, for the leader to propose.
 func newBlock(previous *BlockHeader, envelopes [][]byte) *Block {
 	header := &BlockHeader{Number: previous.Number + 1, PreviousHash: previous.hash(), DataHash: dataHash(envelopes)}
 	return &Block{Header: header, Data: &Entries{Entries: envelopes}, Metadata: &Entries{Entries: make([][]byte, 5)}}
@@ -46,7 +46,7 @@ func dataHash(envelopes [][]byte) []byte {
 	return hash[:]
 }
 
-// encoded is what is hashed and signed of a header.
+// encoded returns the ASN.1 encoding of the header, which is hashed and signed.
 func (h *BlockHeader) encoded() []byte {
 	encoded, err := asn1.Marshal(struct {
 		Number                 *big.Int
@@ -61,19 +61,19 @@ func (h *BlockHeader) hash() []byte {
 	return hash[:]
 }
 
-// follows tells why a block cannot come after the one with this header.
-func (b *Block) follows(previous *BlockHeader) error {
+// verifyChain checks the block's number, previous hash and data hash.
+func (b *Block) verifyChain(previous *BlockHeader) error {
 	if b.Header.Number != previous.Number+1 || !bytes.Equal(b.Header.PreviousHash, previous.hash()) {
 		return fmt.Errorf("block %d does not follow block %d", b.Header.Number, previous.Number)
 	}
 	if !bytes.Equal(b.Header.DataHash, dataHash(b.Data.Entries)) {
-		return fmt.Errorf("block %d has other data than its header says", b.Header.Number)
+		return fmt.Errorf("block %d does not match the data hash in its header", b.Header.Number)
 	}
 	return nil
 }
 
-// finish writes what an orderer adds to a decided block, with its signature.
-func (b *Block) finish(lastConfig uint64, consenters *BlockMetadata, signer *identity) {
+// writeMetadata adds the orderer's metadata and signature to a committed block.
+func (b *Block) writeMetadata(lastConfig uint64, consenters *BlockMetadata, signer *identity) {
 	last := &LastConfig{Index: lastConfig}
 	value := encode(&OrdererBlockMetadata{
 		LastConfig:        last,
@@ -88,21 +88,21 @@ func (b *Block) finish(lastConfig uint64, consenters *BlockMetadata, signer *ide
 	b.Metadata.Entries[1] = encode(&Metadata{Value: encode(last)})
 }
 
-// noted is what finish has written; a first block has nothing.
-func (b *Block) noted() (lastConfig uint64, consenters *BlockMetadata) {
-	signed, noted, inner := &Metadata{}, &OrdererBlockMetadata{}, &Metadata{}
+// readMetadata returns the values stored by writeMetadata. They are empty in a genesis block.
+func (b *Block) readMetadata() (lastConfig uint64, consenters *BlockMetadata) {
+	signed, metadata, inner := &Metadata{}, &OrdererBlockMetadata{}, &Metadata{}
 	consenters = &BlockMetadata{}
 	must(proto.Unmarshal(b.Metadata.Entries[0], signed))
-	must(proto.Unmarshal(signed.Value, noted))
-	must(proto.Unmarshal(noted.ConsenterMetadata, inner))
+	must(proto.Unmarshal(signed.Value, metadata))
+	must(proto.Unmarshal(metadata.ConsenterMetadata, inner))
 	must(proto.Unmarshal(inner.Value, consenters))
-	if noted.LastConfig != nil {
-		lastConfig = noted.LastConfig.Index
+	if metadata.LastConfig != nil {
+		lastConfig = metadata.LastConfig.Index
 	}
 	return lastConfig, consenters
 }
 
-// openEnvelope reads a message as far as an orderer has to know it.
+// openEnvelope returns the channel header and the payload data of an encoded envelope.
 func openEnvelope(encoded []byte) (*ChannelHeader, []byte, error) {
 	envelope, payload, header := &Envelope{}, &Payload{}, &ChannelHeader{}
 	if err := proto.Unmarshal(encoded, envelope); err != nil {
@@ -117,20 +117,20 @@ func openEnvelope(encoded []byte) (*ChannelHeader, []byte, error) {
 	return header, payload.Data, proto.Unmarshal(payload.Header.ChannelHeader, header)
 }
 
-// rules is what a consenter goes by in a channel's configuration.
-type rules struct {
+// channelConfig is the subset of the channel configuration that a consenter uses.
+type channelConfig struct {
 	sequence uint64
-	// version of the value that has consenters and options.
-	version    uint64
-	consenters []*Consenter
-	options    *Options
-	tick       time.Duration
-	batch      *BatchSize
-	patience   time.Duration
+	// version is the version of the ConsensusType value, which holds the consenters and options.
+	version      uint64
+	consenters   []*Consenter
+	options      *Options
+	tick         time.Duration
+	batch        *BatchSize
+	batchTimeout time.Duration
 }
 
-// rulesIn reads the configuration that a block has; nil if it has none.
-func rulesIn(block *Block) (*rules, error) {
+// configIn parses the block's configuration. It returns nil if this is not a configuration block.
+func configIn(block *Block) (*channelConfig, error) {
 	header, data, err := openEnvelope(block.Data.Entries[0])
 	if err != nil || header.Type != typeConfig {
 		return nil, err
@@ -150,40 +150,40 @@ func rulesIn(block *Block) (*rules, error) {
 	if err != nil {
 		return nil, err
 	}
-	patience, err := time.ParseDuration(timeout.Timeout)
-	return &rules{
-		sequence:   envelope.Config.Sequence,
-		version:    values["ConsensusType"].Version,
-		consenters: kind.Metadata.Consenters,
-		options:    kind.Metadata.Options,
-		tick:       tick,
-		batch:      batch,
-		patience:   patience,
+	batchTimeout, err := time.ParseDuration(timeout.Timeout)
+	return &channelConfig{
+		sequence:     envelope.Config.Sequence,
+		version:      values["ConsensusType"].Version,
+		consenters:   kind.Metadata.Consenters,
+		options:      kind.Metadata.Options,
+		tick:         tick,
+		batch:        batch,
+		batchTimeout: batchTimeout,
 	}, err
 }
 
-// identity signs for this orderer.
+// identity is the orderer's MSP signing identity.
 type identity struct {
 	creator []byte
 	key     *ecdsa.PrivateKey
 }
 
-// loadIdentity reads an MSP folder as Fabric's cryptogen writes it.
-func loadIdentity(mspID, folder string) *identity {
-	only := func(pattern string) []byte {
-		found, err := filepath.Glob(filepath.Join(folder, pattern))
+// loadIdentity reads an MSP directory in the layout of Fabric's cryptogen.
+func loadIdentity(mspID, dir string) *identity {
+	readSingle := func(pattern string) []byte {
+		found, err := filepath.Glob(filepath.Join(dir, pattern))
 		must(err)
 		if len(found) != 1 {
-			panic(fmt.Sprintf("%s has %d files %s", folder, len(found), pattern))
+			panic(fmt.Sprintf("%s has %d files matching %s, expected one", dir, len(found), pattern))
 		}
 		content, err := os.ReadFile(found[0])
 		must(err)
 		return content
 	}
-	block, _ := pem.Decode(only("keystore/*"))
+	block, _ := pem.Decode(readSingle("keystore/*"))
 	key, err := x509.ParsePKCS8PrivateKey(block.Bytes)
 	must(err)
-	creator := encode(&SerializedIdentity{MSPID: mspID, IDBytes: only("signcerts/*")})
+	creator := encode(&SerializedIdentity{MSPID: mspID, IDBytes: readSingle("signcerts/*")})
 	return &identity{creator, key.(*ecdsa.PrivateKey)}
 }
 
@@ -194,7 +194,7 @@ func (i *identity) header() []byte {
 	return encode(&SignatureHeader{Creator: i.creator, Nonce: nonce})
 }
 
-// sign signs the parts one after the other. Fabric takes only the lower one of the two possible signatures.
+// sign signs the concatenation of parts. Fabric accepts only low-S signatures.
 func (i *identity) sign(parts ...[]byte) []byte {
 	hash := sha256.Sum256(bytes.Join(parts, nil))
 	r, s, err := ecdsa.Sign(rand.Reader, i.key, hash[:])
@@ -208,7 +208,7 @@ func (i *identity) sign(parts ...[]byte) []byte {
 	return signature
 }
 
-// envelope is a signed message.
+// envelope creates a signed envelope.
 func (i *identity) envelope(header *ChannelHeader, data []byte) *Envelope {
 	payload := encode(&Payload{Header: &Header{ChannelHeader: encode(header), SignatureHeader: i.header()}, Data: data})
 	return &Envelope{Payload: payload, Signature: i.sign(payload)}

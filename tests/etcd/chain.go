@@ -14,92 +14,92 @@ import (
 	"go.etcd.io/etcd/raft/raftpb"
 )
 
-// stableTicks is for how many ticks the number of active consenters must not change before the leader tells it to the others.
+// stableTicks is the number of ticks for which the count of active consenters must be unchanged
+// before the leader publishes them.
 const stableTicks = 3
 
-// chain is one channel here: etcd's Raft, and what Fabric does with the entries that it decides. All but the first fields
-// belong to the goroutine of run.
+// chain runs etcd/raft for one channel and applies committed entries as Fabric does. All fields
+// from node onwards are owned by the run goroutine.
 type chain struct {
-	name     string
-	id       uint64
-	signer   *identity
-	journal  *journal
-	cluster  *cluster
-	leader   uint64 // atomic
-	messages chan raftpb.Message
-	lost     chan uint64
-	asked    chan submission
+	name        string
+	id          uint64
+	signer      *identity
+	journal     *journal
+	cluster     *cluster
+	leader      uint64 // atomic
+	messages    chan raftpb.Message
+	unreachable chan uint64
+	submissions chan submission
 
 	node       *raft.RawNode
 	members    raftpb.ConfState
 	removed    bool
-	rules      *rules
+	config     *channelConfig
 	lastConfig uint64
 	consenters *BlockMetadata
-	// logged is how many bytes of entries were applied since the log was compacted.
-	logged uint32
+	// appliedBytes is the size of the entries applied since the last snapshot.
+	appliedBytes uint32
 
-	// As the leader: whether all entries of former leaders are applied, so that we know what the next block follows; the
-	// newest block that we have proposed; whether that is a configuration, or a change of members is on its way, after which
-	// nothing else may come yet; and what waits for a block.
-	serving     bool
-	proposed    *BlockHeader
-	configuring bool
-	changing    bool
-	pending     [][]byte
-	timeout     <-chan time.Time
+	// Leader state. No message is ordered while configInFlight or confChangeInFlight is set.
+	serving            bool         // all entries of earlier terms are applied, so the tip is known
+	proposed           *BlockHeader // the last proposed block
+	configInFlight     bool         // the last proposed block is an unapplied configuration block
+	confChangeInFlight bool         // a Raft membership change is proposed but not applied
+	pending            [][]byte     // the batch for the next block
+	timeout            <-chan time.Time
 
-	active []uint64
-	stable int
-	news   map[uint64][]byte
+	active          []uint64
+	stable          int
+	pendingMetadata map[uint64][]byte
 }
 
-// openChain starts or continues the channel whose blocks are in the journal. With a block it joins it: by the first one as a
-// consenter from the beginning, by a later one as one that was added.
-func openChain(name string, joined *Block, journal *journal, signer *identity, own ownTLS) (*chain, error) {
+// openChain starts or resumes the channel stored in the journal. If joinBlock is not nil, the
+// orderer joins the channel: as an initial consenter with the genesis block, or as an added
+// consenter with a later block.
+func openChain(name string, joinBlock *Block, journal *journal, signer *identity, local localTLS) (*chain, error) {
 	c := &chain{
-		name:     name,
-		signer:   signer,
-		journal:  journal,
-		messages: make(chan raftpb.Message, 1000),
-		lost:     make(chan uint64, 1000),
-		asked:    make(chan submission),
-		news:     map[uint64][]byte{},
+		name:            name,
+		signer:          signer,
+		journal:         journal,
+		messages:        make(chan raftpb.Message, 1000),
+		unreachable:     make(chan uint64, 1000),
+		submissions:     make(chan submission),
+		pendingMetadata: map[uint64][]byte{},
 	}
-	c.cluster = &cluster{chain: c, own: own, peers: map[uint64]*peer{}}
+	c.cluster = &cluster{chain: c, local: local, peers: map[uint64]*peer{}}
 	for number := uint64(0); number < journal.height(); number++ {
-		must(c.learn(journal.at(number)))
+		must(c.loadState(journal.at(number)))
 	}
-	if joined != nil {
-		if err := c.learn(joined); err != nil {
+	if joinBlock != nil {
+		if err := c.loadState(joinBlock); err != nil {
 			return nil, err
 		}
 	}
-	for i, consenter := range c.rules.consenters {
-		if keyOf(consenter.ClientTLSCert) == keyOf(own.certificate.Certificate[0]) {
+	for i, consenter := range c.config.consenters {
+		if keyOf(consenter.ClientTLSCert) == keyOf(local.certificate.Certificate[0]) {
 			c.id = c.consenters.ConsenterIDs[i]
 		}
 	}
 	if c.id == 0 {
-		return nil, errors.New("this orderer is no consenter of the channel")
+		return nil, errors.New("this orderer is not a consenter of the channel")
 	}
 	c.connect()
-	if joined != nil && joined.Header.Number == 0 {
-		journal.write(recordBlock, encode(joined))
-	} else if joined != nil {
-		c.pull(joined.Header.Number)
+	if joinBlock != nil && joinBlock.Header.Number == 0 {
+		journal.write(recordBlock, encode(joinBlock))
+	} else if joinBlock != nil {
+		c.pull(joinBlock.Header.Number)
 	}
 	return c, c.start()
 }
 
-// start sets up Raft as Fabric's orderer does.
+// start configures Raft as Fabric's orderer does and starts the run goroutine.
 func (c *chain) start() error {
-	options := c.rules.options
+	options := c.config.options
 	node, err := raft.NewRawNode(&raft.Config{
 		ID:                        c.id,
 		ElectionTick:              int(options.ElectionTick),
 		HeartbeatTick:             int(options.HeartbeatTick),
-		MaxSizePerMsg:             uint64(c.rules.batch.PreferredMaxBytes),
+		MaxSizePerMsg:             uint64(c.config.batch.PreferredMaxBytes),
 		MaxInflightMsgs:           int(options.MaxInflightBlocks),
 		Storage:                   c.journal,
 		PreVote:                   true,
@@ -122,11 +122,11 @@ func (c *chain) start() error {
 			return err
 		}
 	}
-	go c.run(isNew && c.id == firstCandidate(c.name, len(c.rules.consenters)))
+	go c.run(isNew && c.id == firstCandidate(c.name, len(c.config.consenters)))
 	return nil
 }
 
-// firstCandidate is the one that stands for election when a channel is born.
+// firstCandidate returns the ID of the consenter that campaigns first in a new channel.
 func firstCandidate(channel string, count int) uint64 {
 	hash := sha256.Sum256([]byte(channel))
 	number, _ := binary.Uvarint(hash[24:])
@@ -137,31 +137,31 @@ func (c *chain) run(campaigning bool) {
 	if snapshot, _ := c.journal.Snapshot(); !raft.IsEmptySnap(snapshot) {
 		c.catchUp(snapshot)
 	}
-	ticker := time.NewTicker(c.rules.tick)
+	ticker := time.NewTicker(c.config.tick)
 	defer ticker.Stop()
 	for tick := 0; !c.removed; {
-		c.settle()
-		asked := c.asked
-		if c.leads() && !c.orders() {
-			asked = nil
+		c.processReady()
+		submissions := c.submissions
+		if c.isLeader() && !c.canOrder() {
+			submissions = nil
 		}
 		select {
 		case <-ticker.C:
 			tick++
 			c.node.Tick()
-			c.observe()
+			c.trackActive()
 			campaigning = campaigning && c.leader == raft.None
 			if campaigning && tick%2 == 0 {
 				must(c.node.Campaign())
 			}
 		case message := <-c.messages:
 			if err := c.node.Step(message); err != nil {
-				log.Printf("A %s of %d is refused: %v", message.Type, message.From, err)
+				log.Printf("Rejected %s from node %d: %v", message.Type, message.From, err)
 			}
-		case id := <-c.lost:
+		case id := <-c.unreachable:
 			c.node.ReportUnreachable(id)
-		case message := <-asked:
-			if c.leads() {
+		case message := <-submissions:
+			if c.isLeader() {
 				c.order(message)
 			}
 			message.leader <- c.leader
@@ -172,16 +172,16 @@ func (c *chain) run(campaigning bool) {
 	log.Printf("Raft node stopped channel=%s", c.name)
 }
 
-// settle does all that Raft wants to be done.
-func (c *chain) settle() {
+// processReady handles Raft's Ready values until none is left.
+func (c *chain) processReady() {
 	for c.node.HasReady() {
 		ready := c.node.Ready()
 		c.journal.save(ready)
 		if ready.SoftState != nil && ready.SoftState.Lead != c.leader {
 			log.Printf("Raft leader changed: %d -> %d channel=%s", c.leader, ready.SoftState.Lead, c.name)
 			atomic.StoreUint64(&c.leader, ready.SoftState.Lead)
-			// What waited for a block is lost, as in Fabric's orderer.
-			c.serving, c.configuring, c.changing, c.pending, c.timeout = false, false, false, nil, nil
+			// The pending batch is dropped, as in Fabric's orderer.
+			c.serving, c.configInFlight, c.confChangeInFlight, c.pending, c.timeout = false, false, false, nil, nil
 		}
 		for i := range ready.Messages {
 			c.send(&ready.Messages[i])
@@ -193,34 +193,36 @@ func (c *chain) settle() {
 			c.apply(&ready.CommittedEntries[i])
 		}
 		c.node.Advance(ready)
-		// Fabric's configuration is ahead of Raft's members, and whoever leads sees to it that they follow.
-		if change := c.outstanding(); change != nil && c.serving && !c.changing {
-			c.changing = c.node.ProposeConfChange(*change) == nil
+		// The leader proposes membership changes until Raft's voters match the channel
+		// configuration.
+		if change := c.nextConfChange(); change != nil && c.serving && !c.confChangeInFlight {
+			c.confChangeInFlight = c.node.ProposeConfChange(*change) == nil
 		}
 	}
 }
 
 func (c *chain) send(message *raftpb.Message) {
 	if message.Type == raftpb.MsgSnap {
-		// A consenter that was added since then refuses a snapshot that does not know it.
+		// A consenter added after the snapshot would reject a ConfState that does not include it.
 		message.Snapshot.Metadata.ConfState = c.members
 	}
-	if !c.cluster.sendConsensus(message.To, marshal(message), c.news[message.To]) {
+	if !c.cluster.sendConsensus(message.To, marshal(message), c.pendingMetadata[message.To]) {
 		c.node.ReportUnreachable(message.To)
 		if message.Type == raftpb.MsgSnap {
 			c.node.ReportSnapshot(message.To, raft.SnapshotFailure)
 		}
 		return
 	}
-	delete(c.news, message.To)
+	delete(c.pendingMetadata, message.To)
 	if message.Type == raftpb.MsgSnap {
 		c.node.ReportSnapshot(message.To, raft.SnapshotFinish)
 	}
 }
 
-// observe tells the others whom the leader hears of: they judge by it whether a configuration leaves enough of them.
-func (c *chain) observe() {
-	if !c.leads() {
+// trackActive publishes the leader's list of active consenters. The other consenters use it to
+// check that a configuration update preserves the quorum.
+func (c *chain) trackActive() {
+	if !c.isLeader() {
 		return
 	}
 	active := []uint64{c.id}
@@ -234,7 +236,7 @@ func (c *chain) observe() {
 	} else if c.stable++; c.stable > stableTicks {
 		c.stable = 0
 		for _, id := range c.members.Voters {
-			c.news[id] = encode(&ClusterMetadata{ActiveNodes: active})
+			c.pendingMetadata[id] = encode(&ClusterMetadata{ActiveNodes: active})
 		}
 	}
 	c.active = active
@@ -245,49 +247,51 @@ func (c *chain) apply(entry *raftpb.Entry) {
 		var change raftpb.ConfChange
 		must(change.Unmarshal(entry.Data))
 		c.members = *c.node.ApplyConfChange(change)
-		c.changing = false
+		c.confChangeInFlight = false
 		log.Printf("Applied %s of node %d, current nodes in channel: %v", change.Type, change.NodeID, c.members.Voters)
 		c.connect()
 		c.removed = c.removed || change.Type == raftpb.ConfChangeRemoveNode && change.NodeID == c.id
 	} else if len(entry.Data) > 0 {
 		c.write(entry)
 	}
-	if c.leads() && !c.serving && entry.Term == c.node.BasicStatus().Term {
+	if c.isLeader() && !c.serving && entry.Term == c.node.BasicStatus().Term {
 		c.serving, c.proposed = true, c.journal.tip().Header
 	}
 }
 
-// write appends a decided block to the chain.
+// write appends a committed block to the ledger.
 func (c *chain) write(entry *raftpb.Entry) {
 	block, err := decodeBlock(entry.Data)
 	must(err)
 	tip := c.journal.tip().Header
 	if block.Header.Number <= tip.Number {
-		return // After a restart Raft tells again what it has told.
+		return // Raft replays committed entries after a restart.
 	}
-	must(block.follows(tip))
-	before := c.rules.version
-	must(c.adopt(block))
-	// A peculiarity of Fabric's: blocks that change the consenters, or their options, repeat the index of the one before.
-	if c.rules.version == before {
+	must(block.verifyChain(tip))
+	before := c.config.version
+	must(c.applyConfig(block))
+	// As in Fabric, a block that changes the consenters or their options repeats the Raft index of
+	// the previous block.
+	if c.config.version == before {
 		c.consenters.RaftIndex = entry.Index
 	}
-	block.finish(c.lastConfig, c.consenters, c.signer)
+	block.writeMetadata(c.lastConfig, c.consenters, c.signer)
 	c.journal.write(recordBlock, encode(block))
 	log.Printf("Writing block [%d] (Raft index: %d) to ledger", block.Header.Number, entry.Index)
 	if c.lastConfig == block.Header.Number {
-		c.configuring = false
+		c.configInFlight = false
 		c.connect()
 	}
-	if c.logged += uint32(len(entry.Data)); c.logged >= c.rules.options.SnapshotIntervalSize {
-		c.logged = 0
+	if c.appliedBytes += uint32(len(entry.Data)); c.appliedBytes >= c.config.options.SnapshotIntervalSize {
+		c.appliedBytes = 0
 		at := raftpb.SnapshotMetadata{Index: entry.Index, Term: entry.Term, ConfState: c.members}
-		c.journal.write(recordMade, marshal(&raftpb.Snapshot{Data: entry.Data, Metadata: at}))
+		c.journal.write(recordCreated, marshal(&raftpb.Snapshot{Data: entry.Data, Metadata: at}))
 		log.Printf("Took a snapshot at block [%d]", block.Header.Number)
 	}
 }
 
-// catchUp gets the blocks whose entries a snapshot has replaced. It holds the newest one as it was proposed.
+// catchUp pulls the blocks whose entries a snapshot has replaced. The snapshot contains the last of
+// these blocks as proposed, without metadata.
 func (c *chain) catchUp(snapshot raftpb.Snapshot) {
 	c.members = snapshot.Metadata.ConfState
 	block, err := decodeBlock(snapshot.Data)
@@ -298,12 +302,13 @@ func (c *chain) catchUp(snapshot raftpb.Snapshot) {
 		c.pull(number)
 	}
 	if !bytes.Equal(c.journal.at(number).Header.hash(), block.Header.hash()) {
-		panic(fmt.Sprintf("block %d is another one than in the snapshot", number))
+		panic(fmt.Sprintf("block %d differs from the block in the snapshot", number))
 	}
 	c.connect()
 }
 
-// pull copies the blocks up to that one from the other consenters. Nothing else happens meanwhile.
+// pull copies blocks up to and including last from the other consenters. It blocks the chain until
+// it is done.
 func (c *chain) pull(last uint64) {
 	for c.journal.height() <= last {
 		c.cluster.pull(c.journal.height(), last, func(encoded []byte) error {
@@ -312,13 +317,13 @@ func (c *chain) pull(last uint64) {
 				return err
 			}
 			if block.Header.Number > 0 {
-				if err := block.follows(c.journal.tip().Header); err != nil {
+				if err := block.verifyChain(c.journal.tip().Header); err != nil {
 					return err
 				}
 			}
 			c.journal.write(recordBlock, encoded)
 			log.Printf("Pulled block [%d]", block.Header.Number)
-			return c.learn(block)
+			return c.loadState(block)
 		})
 	}
 }

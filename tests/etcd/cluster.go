@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 )
 
-// What Fabric's orderer has for these where orderer.yaml says nothing else.
+// Fabric's defaults for these settings.
 const (
 	rpcTimeout     = 7 * time.Second
 	pullTimeout    = 5 * time.Second
@@ -29,13 +29,15 @@ const (
 	maxMessageSize = 100 * 1024 * 1024
 )
 
-// ownTLS is what an orderer shows to the others, as a client and as a server, and whom it believes.
-type ownTLS struct {
+// localTLS holds the orderer's certificate, used as both client and server, and its trusted root
+// CAs.
+type localTLS struct {
 	certificate tls.Certificate
 	roots       *x509.CertPool
 }
 
-// keyOf is the public key of a certificate, by which consenters know each other; empty if that is none.
+// keyOf returns the public key of a PEM or DER certificate, or "" if it cannot be parsed.
+// Consenters identify each other by this key.
 func keyOf(encoded []byte) string {
 	if block, _ := pem.Decode(encoded); block != nil {
 		encoded = block.Bytes
@@ -47,34 +49,36 @@ func keyOf(encoded []byte) string {
 	return string(certificate.RawSubjectPublicKeyInfo)
 }
 
-// cluster is the other consenters of a channel.
+// cluster holds the connections to the other consenters of a channel.
 type cluster struct {
 	chain *chain
-	own   ownTLS
+	local localTLS
 	lock  sync.RWMutex
 	peers map[uint64]*peer
 }
 
-// peer is one of them: a connection with a stream for Raft's messages and another one for those of clients.
+// peer is a connection to one consenter, with one stream for Raft messages and one for forwarded
+// client messages.
 type peer struct {
 	*Consenter
 	connection          *grpc.ClientConn
 	consensus, messages chan item
 }
 
-// item waits for a stream. Whoever wants to know hears whether it took it.
+// item is a queued request. If sent is not nil, it receives the result of the send.
 type item struct {
 	request *StepRequest
 	sent    chan<- error
 }
 
-// connect keeps the connections to these, and to those that still have a vote, and gives up all others.
+// connect dials remotes and closes connections to consenters that are neither remotes nor voters.
+// It reconnects to a consenter whose address or certificates have changed.
 func (c *cluster) connect(remotes map[uint64]*Consenter, voters []uint64) {
 	c.lock.Lock()
 	defer c.lock.Unlock()
 	for id, old := range c.peers {
-		now := remotes[id]
-		if now == nil && !contains(voters, id) || now != nil && !proto.Equal(now, old.Consenter) {
+		current := remotes[id]
+		if current == nil && !contains(voters, id) || current != nil && !proto.Equal(current, old.Consenter) {
 			old.connection.Close()
 			delete(c.peers, id)
 		}
@@ -88,32 +92,33 @@ func (c *cluster) connect(remotes map[uint64]*Consenter, voters []uint64) {
 
 func (c *cluster) dial(id uint64, consenter *Consenter) *peer {
 	config := &tls.Config{
-		Certificates: []tls.Certificate{c.own.certificate},
-		RootCAs:      c.own.roots,
-		VerifyPeerCertificate: func(shown [][]byte, _ [][]*x509.Certificate) error {
-			if keyOf(shown[0]) != keyOf(consenter.ServerTLSCert) {
-				return errors.New("the server has another certificate than the channel's configuration")
+		Certificates: []tls.Certificate{c.local.certificate},
+		RootCAs:      c.local.roots,
+		VerifyPeerCertificate: func(presented [][]byte, _ [][]*x509.Certificate) error {
+			if keyOf(presented[0]) != keyOf(consenter.ServerTLSCert) {
+				return errors.New("the server certificate does not match the channel configuration")
 			}
 			return nil
 		},
 	}
-	pause := backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, MaxDelay: time.Second}
+	retry := backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, MaxDelay: time.Second}
 	connection, err := grpc.Dial(
 		net.JoinHostPort(consenter.Host, strconv.Itoa(int(consenter.Port))),
 		grpc.WithTransportCredentials(credentials.NewTLS(config)),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: pause, MinConnectTimeout: rpcTimeout}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: rpcTimeout}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: time.Minute, Timeout: 20 * time.Second}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageSize)),
 	)
 	must(err)
 	p := &peer{consenter, connection, make(chan item, sendBufferSize), make(chan item, sendBufferSize)}
-	go p.carry(p.consensus, func() { c.chain.lost <- id })
-	go p.carry(p.messages, func() {})
+	go p.sendLoop(p.consensus, func() { c.chain.unreachable <- id })
+	go p.sendLoop(p.messages, func() {})
 	return p
 }
 
-// carry sends what waits in a queue, over one stream as long as that lasts. It ends with the process.
-func (p *peer) carry(queue <-chan item, failed func()) {
+// sendLoop sends queued requests over one stream and reopens it after a failure. It runs until the
+// process exits.
+func (p *peer) sendLoop(queue <-chan item, onFailure func()) {
 	var stream grpc.ClientStream
 	for item := range queue {
 		var err error
@@ -131,7 +136,7 @@ func (p *peer) carry(queue <-chan item, failed func()) {
 		}
 		if err != nil {
 			stream = nil
-			failed()
+			onFailure()
 		}
 		if item.sent != nil {
 			item.sent <- err
@@ -149,8 +154,8 @@ func (c *cluster) peer(id uint64) *peer {
 	return c.peers[id]
 }
 
-// knows tells whether a consenter has this public key.
-func (c *cluster) knows(key string) bool {
+// isMember reports whether another consenter's client certificate has this public key.
+func (c *cluster) isMember(key string) bool {
 	c.lock.RLock()
 	defer c.lock.RUnlock()
 	for _, peer := range c.peers {
@@ -161,7 +166,8 @@ func (c *cluster) knows(key string) bool {
 	return false
 }
 
-// sendConsensus sends a message of Raft's, unless too many wait already; the answer is whether it does.
+// sendConsensus queues a Raft message. It returns false if the peer is unknown or its queue is
+// full.
 func (c *cluster) sendConsensus(to uint64, message, metadata []byte) bool {
 	peer := c.peer(to)
 	if peer == nil {
@@ -176,7 +182,7 @@ func (c *cluster) sendConsensus(to uint64, message, metadata []byte) bool {
 	}
 }
 
-// forward gives a client's message to the leader. Nobody ever answers to that.
+// forward sends a client message to the leader, which does not acknowledge it.
 func (c *cluster) forward(leader uint64, request *SubmitRequest) error {
 	peer, sent := c.peer(leader), make(chan error, 1)
 	if peer == nil {
@@ -187,33 +193,34 @@ func (c *cluster) forward(leader uint64, request *SubmitRequest) error {
 	case err := <-sent:
 		return err
 	case <-time.After(rpcTimeout):
-		return errors.New("the leader takes nothing")
+		return errors.New("timed out forwarding the message to the leader")
 	}
 }
 
-// pull reads blocks from each of the others in turn, until one of them has given all.
-func (c *cluster) pull(first, last uint64, take func([]byte) error) {
+// pull requests blocks first to last from each consenter in turn, until one delivers all the
+// remaining blocks.
+func (c *cluster) pull(first, last uint64, onBlock func([]byte) error) {
 	c.lock.RLock()
 	defer c.lock.RUnlock()
 	for _, peer := range c.peers {
-		err := c.pullFrom(peer, first, last, take)
+		err := c.pullFrom(peer, first, last, onBlock)
 		if err == nil {
 			return
 		}
 		log.Printf("Pulling blocks from %s:%d ended: %v", peer.Host, peer.Port, err)
 		first = c.chain.journal.height()
 	}
-	time.Sleep(c.chain.rules.tick)
+	time.Sleep(c.chain.config.tick)
 }
 
-func (c *cluster) pullFrom(peer *peer, first, last uint64, take func([]byte) error) error {
+func (c *cluster) pullFrom(peer *peer, first, last uint64, onBlock func([]byte) error) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	stream, err := open(ctx, peer.connection, "/orderer.AtomicBroadcast/Deliver")
 	if err != nil {
 		return err
 	}
-	hash := sha256.Sum256(c.own.certificate.Certificate[0])
+	hash := sha256.Sum256(c.local.certificate.Certificate[0])
 	header := &ChannelHeader{
 		Type:        typeSeek,
 		Timestamp:   &Timestamp{Seconds: time.Now().Unix()},
@@ -229,17 +236,17 @@ func (c *cluster) pullFrom(peer *peer, first, last uint64, take func([]byte) err
 		return err
 	}
 	for number := first; number <= last; number++ {
-		silence := time.AfterFunc(pullTimeout, cancel)
+		idleTimer := time.AfterFunc(pullTimeout, cancel)
 		response := &DeliverResponse{}
 		err := stream.RecvMsg(response)
-		silence.Stop()
+		idleTimer.Stop()
 		if err != nil {
 			return err
 		}
 		if response.Block == nil {
-			return fmt.Errorf("status %d instead of block %d", response.Status, number)
+			return fmt.Errorf("received status %d instead of block %d", response.Status, number)
 		}
-		if err := take(response.Block); err != nil {
+		if err := onBlock(response.Block); err != nil {
 			return err
 		}
 	}

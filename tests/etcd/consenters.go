@@ -2,52 +2,54 @@ package main
 
 import "go.etcd.io/etcd/raft/raftpb"
 
-// adopt takes over the configuration that a block may have. Who stays keeps its id. Who comes gets the next one, or that of the
-// one who goes at the same time: then it is the same consenter with another certificate.
-func (c *chain) adopt(block *Block) error {
-	rules, err := rulesIn(block)
-	if rules == nil || err != nil {
+// applyConfig applies the block's configuration, if it has one. Existing consenters keep their IDs,
+// and a new consenter gets the next ID. Adding one consenter while removing another is a
+// certificate rotation, so the ID is reused.
+func (c *chain) applyConfig(block *Block) error {
+	config, err := configIn(block)
+	if config == nil || err != nil {
 		return err
 	}
 	ids := map[string]uint64{}
-	for i, consenter := range c.rules.consenters {
+	for i, consenter := range c.config.consenters {
 		ids[string(consenter.ClientTLSCert)] = c.consenters.ConsenterIDs[i]
 	}
-	now := make([]uint64, len(rules.consenters))
-	newcomer := -1
-	for i, consenter := range rules.consenters {
+	newIDs := make([]uint64, len(config.consenters))
+	added := -1
+	for i, consenter := range config.consenters {
 		certificate := string(consenter.ClientTLSCert)
-		if now[i] = ids[certificate]; now[i] == 0 {
-			newcomer = i
+		if newIDs[i] = ids[certificate]; newIDs[i] == 0 {
+			added = i
 		}
 		delete(ids, certificate)
 	}
-	if newcomer >= 0 {
-		now[newcomer] = c.consenters.NextConsenterID
+	if added >= 0 {
+		newIDs[added] = c.consenters.NextConsenterID
 		for _, id := range ids {
-			now[newcomer] = id
+			newIDs[added] = id
 		}
 		if len(ids) == 0 {
 			c.consenters.NextConsenterID++
 		}
 	}
-	c.consenters.ConsenterIDs = now
-	c.rules, c.lastConfig = rules, block.Header.Number
+	c.consenters.ConsenterIDs = newIDs
+	c.config, c.lastConfig = config, block.Header.Number
 	return nil
 }
 
-// learn takes over what a block says that others have finished.
-func (c *chain) learn(block *Block) error {
-	rules, err := rulesIn(block)
+// loadState restores the configuration and Raft metadata from a block that already has its
+// metadata.
+func (c *chain) loadState(block *Block) error {
+	config, err := configIn(block)
 	if err != nil {
 		return err
 	}
-	if rules != nil {
-		c.rules = rules
+	if config != nil {
+		c.config = config
 	}
-	c.lastConfig, c.consenters = block.noted()
+	c.lastConfig, c.consenters = block.readMetadata()
 	if len(c.consenters.ConsenterIDs) == 0 {
-		for range c.rules.consenters {
+		for range c.config.consenters {
 			c.consenters.NextConsenterID++
 			c.consenters.ConsenterIDs = append(c.consenters.ConsenterIDs, c.consenters.NextConsenterID)
 		}
@@ -56,8 +58,9 @@ func (c *chain) learn(block *Block) error {
 	return nil
 }
 
-// outstanding is what Raft's members lack to be those of the configuration.
-func (c *chain) outstanding() *raftpb.ConfChange {
+// nextConfChange returns the next change needed for Raft's voters to match the channel
+// configuration, or nil if they match.
+func (c *chain) nextConfChange() *raftpb.ConfChange {
 	if id := missing(c.consenters.ConsenterIDs, c.members.Voters); id != 0 {
 		return &raftpb.ConfChange{Type: raftpb.ConfChangeAddNode, NodeID: id}
 	}
@@ -67,29 +70,29 @@ func (c *chain) outstanding() *raftpb.ConfChange {
 	return nil
 }
 
-// missing is the first of these that is not among those, or 0.
-func missing(these, those []uint64) uint64 {
-	for _, id := range these {
-		if !contains(those, id) {
+// missing returns the first of ids that is not in others, or 0.
+func missing(ids, others []uint64) uint64 {
+	for _, id := range ids {
+		if !contains(others, id) {
 			return id
 		}
 	}
 	return 0
 }
 
-func contains(ids []uint64, wanted uint64) bool {
+func contains(ids []uint64, target uint64) bool {
 	for _, id := range ids {
-		if id == wanted {
+		if id == target {
 			return true
 		}
 	}
 	return false
 }
 
-// connect has the cluster know the other consenters.
+// connect updates the cluster's connections to match the current consenter set.
 func (c *chain) connect() {
 	remotes := map[uint64]*Consenter{}
-	for i, consenter := range c.rules.consenters {
+	for i, consenter := range c.config.consenters {
 		if id := c.consenters.ConsenterIDs[i]; id != c.id {
 			remotes[id] = consenter
 		}

@@ -11,21 +11,23 @@ import (
 	"go.etcd.io/etcd/raft/raftpb"
 )
 
-// catchUpEntries are kept when the log is compacted, as by Fabric's orderer.
+// catchUpEntries is the number of entries retained when the log is compacted, as in Fabric.
 const catchUpEntries = 4
 
-// The kinds of records in a journal.
+// Journal record types.
 const (
 	recordState    = 's' // a raftpb.HardState
 	recordEntry    = 'e' // a raftpb.Entry
-	recordReceived = 'r' // a raftpb.Snapshot that a leader has sent
-	recordMade     = 'm' // a raftpb.Snapshot of our own, with which the log was compacted
+	recordReceived = 'r' // a raftpb.Snapshot received from the leader
+	recordCreated  = 'm' // a raftpb.Snapshot created locally to compact the log
 	recordBlock    = 'b' // a Block
 )
 
-// journal is all that a consenter must know after kill -9: one file, which is read into memory at the start. It only grows.
+// journal stores the state that must survive kill -9 in one append-only file, which is replayed
+// into memory at startup.
 //
-// The memory is etcd's, so that Raft reads what it reads in Fabric's orderer. Nothing is synced: the machine stays up.
+// It embeds etcd's MemoryStorage, so Raft uses the same storage implementation as in Fabric. Writes
+// are not synced, because the tests kill processes but never the host.
 type journal struct {
 	*raft.MemoryStorage
 	ledger
@@ -35,7 +37,7 @@ type journal struct {
 func openJournal(path string) *journal {
 	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 	must(err)
-	j := &journal{raft.NewMemoryStorage(), ledger{grown: make(chan struct{})}, file}
+	j := &journal{raft.NewMemoryStorage(), ledger{appended: make(chan struct{})}, file}
 	reader, end := bufio.NewReader(file), int64(0)
 	for {
 		head := make([]byte, 5)
@@ -46,10 +48,11 @@ func openJournal(path string) *journal {
 		if _, err := io.ReadFull(reader, record); err != nil {
 			break
 		}
-		j.remember(head[0], record)
+		j.apply(head[0], record)
 		end += int64(len(head) + len(record))
 	}
-	// What follows was being written when we were killed, so nobody has heard of it.
+	// Discard a record that was partially written when the process was killed. It was never
+	// acknowledged.
 	must(file.Truncate(end))
 	_, err = file.Seek(end, io.SeekStart)
 	must(err)
@@ -60,10 +63,10 @@ func (j *journal) write(kind byte, record []byte) {
 	head := binary.BigEndian.AppendUint32([]byte{kind}, uint32(len(record)))
 	_, err := j.file.Write(append(head, record...))
 	must(err)
-	j.remember(kind, record)
+	j.apply(kind, record)
 }
 
-func (j *journal) remember(kind byte, record []byte) {
+func (j *journal) apply(kind byte, record []byte) {
 	switch kind {
 	case recordState:
 		var state raftpb.HardState
@@ -77,7 +80,7 @@ func (j *journal) remember(kind byte, record []byte) {
 		var snapshot raftpb.Snapshot
 		must(snapshot.Unmarshal(record))
 		must(j.ApplySnapshot(snapshot))
-	case recordMade:
+	case recordCreated:
 		var snapshot raftpb.Snapshot
 		must(snapshot.Unmarshal(record))
 		at := snapshot.Metadata
@@ -93,7 +96,7 @@ func (j *journal) remember(kind byte, record []byte) {
 	}
 }
 
-// save keeps what Raft wants to be kept before anything else is done.
+// save persists the snapshot, entries and hard state. Call it before processing the rest of ready.
 func (j *journal) save(ready raft.Ready) {
 	if !raft.IsEmptySnap(ready.Snapshot) {
 		j.write(recordReceived, marshal(&ready.Snapshot))
@@ -112,19 +115,19 @@ func marshal(record interface{ Marshal() ([]byte, error) }) []byte {
 	return encoded
 }
 
-// ledger is the chain of blocks, for many readers.
+// ledger holds the blocks in memory. It is safe for concurrent use.
 type ledger struct {
-	lock   sync.Mutex
-	blocks [][]byte
-	grown  chan struct{}
+	lock     sync.Mutex
+	blocks   [][]byte
+	appended chan struct{}
 }
 
 func (l *ledger) append(block []byte) {
 	l.lock.Lock()
 	defer l.lock.Unlock()
 	l.blocks = append(l.blocks, block)
-	close(l.grown)
-	l.grown = make(chan struct{})
+	close(l.appended)
+	l.appended = make(chan struct{})
 }
 
 func (l *ledger) height() uint64 {
@@ -133,17 +136,18 @@ func (l *ledger) height() uint64 {
 	return uint64(len(l.blocks))
 }
 
-// block is the one of that number, or what ends when there are more.
+// block returns the encoded block. If the block does not exist yet, it returns nil and a channel
+// that is closed on the next append.
 func (l *ledger) block(number uint64) ([]byte, <-chan struct{}) {
 	l.lock.Lock()
 	defer l.lock.Unlock()
 	if number < uint64(len(l.blocks)) {
 		return l.blocks[number], nil
 	}
-	return nil, l.grown
+	return nil, l.appended
 }
 
-// at is a block that is there.
+// at returns a decoded block. It panics if the block does not exist.
 func (l *ledger) at(number uint64) *Block {
 	encoded, _ := l.block(number)
 	block, err := decodeBlock(encoded)
@@ -151,5 +155,5 @@ func (l *ledger) at(number uint64) *Block {
 	return block
 }
 
-// tip is the newest block.
+// tip returns the newest block.
 func (l *ledger) tip() *Block { return l.at(l.height() - 1) }

@@ -1,17 +1,20 @@
-// A consenter of a Hyperledger Fabric v2.5 channel that stands for Fabric's own orderer in the tests of mixed clusters.
+// Command consenter stands in for the Hyperledger Fabric v2.5 orderer in mixed-cluster tests.
 //
-// What other orderers see of Fabric's is, for the most part, the work of two libraries: etcd's raft and grpc-go. They are the
-// real ones here, set up as Fabric has them, in the releases that Debian 12 has: 3.4 and 1.33, older than those of Fabric
-// v2.5. What is around them was written anew, after Fabric's behaviour: what is done with Raft's entries, which are blocks
-// (chain.go; ordering.go for the leader, consenters.go for changes of members), the streams between consenters (cluster.go) and
-// the services (services.go).
+// Most of the behaviour that other orderers observe in Fabric's orderer comes from two libraries,
+// etcd/raft and grpc-go. This program uses both and configures them as Fabric does. The versions
+// are those of Debian 12 (3.4 and 1.33), which are older than those of Fabric v2.5. The surrounding
+// code reimplements Fabric's behaviour: applying Raft entries, which are blocks (chain.go), block
+// cutting on the leader (ordering.go), membership changes (consenters.go), the streams between
+// consenters (cluster.go) and the gRPC services (services.go).
 //
-// It is started as Fabric's orderer is, with FABRIC_CFG_PATH, and reads the same orderer.yaml. It joins a channel by the
-// participation API, and shows there, in its metrics and in its log as much as the tests look at, in Fabric's words.
+// Like Fabric's orderer, it reads orderer.yaml from FABRIC_CFG_PATH and joins a channel through the
+// channel participation API. The API responses, metrics and log lines that the tests inspect use
+// Fabric's wording.
 //
-// Left out is what the other consenters of a healthy channel do not notice: signatures and policies are not looked at;
-// configuration updates are not judged (other orderers do that, and send the configuration that comes out); a leader does not
-// step back before it is removed; who is no consenter any more does not follow the channel; and there is one channel.
+// It omits behaviour that other consenters of a healthy channel cannot observe. It does not verify
+// signatures or policies. It does not validate configuration updates: other orderers do that and
+// forward the resulting configuration. A leader does not transfer leadership before its removal. A
+// removed consenter does not become a follower. Only one channel is supported.
 package main
 
 import (
@@ -31,7 +34,7 @@ import (
 	"gopkg.in/yaml.v3"
 )
 
-// settings is what is used of orderer.yaml.
+// settings is the subset of orderer.yaml that this program uses.
 type settings struct {
 	General struct {
 		ListenAddress string `yaml:"ListenAddress"`
@@ -57,7 +60,7 @@ type settings struct {
 
 type orderer struct {
 	settings settings
-	tls      ownTLS
+	tls      localTLS
 	signer   *identity
 	chain    atomic.Pointer[chain]
 }
@@ -98,9 +101,9 @@ func main() {
 	})
 	must(err)
 
-	kept, err := filepath.Glob(filepath.Join(o.settings.FileLedger.Location, "*"+journalSuffix))
+	journals, err := filepath.Glob(filepath.Join(o.settings.FileLedger.Location, "*"+journalSuffix))
 	must(err)
-	for _, path := range kept {
+	for _, path := range journals {
 		name := strings.TrimSuffix(filepath.Base(path), journalSuffix)
 		chain, err := openChain(name, nil, openJournal(path), o.signer, o.tls)
 		must(err)
@@ -110,36 +113,36 @@ func main() {
 	must(http.Serve(admin, http.HandlerFunc(o.participation)))
 }
 
-// journalSuffix ends the name of the file with everything about a channel.
+// journalSuffix is the extension of the file that stores all of a channel's state.
 const journalSuffix = ".journal"
 
-// serves is the channel of that name, if it is here.
-func (o *orderer) serves(name string) *chain {
+// chainByName returns the chain of the named channel, or nil if this orderer has not joined it.
+func (o *orderer) chainByName(name string) *chain {
 	if chain := o.chain.Load(); chain != nil && chain.name == name {
 		return chain
 	}
 	return nil
 }
 
-func (o *orderer) metrics(answer http.ResponseWriter, _ *http.Request) {
+func (o *orderer) metrics(response http.ResponseWriter, _ *http.Request) {
 	if chain := o.chain.Load(); chain != nil {
-		leads := 0
+		isLeader := 0
 		if atomic.LoadUint64(&chain.leader) == chain.id {
-			leads = 1
+			isLeader = 1
 		}
-		fmt.Fprintf(answer, "consensus_etcdraft_is_leader{channel=%q} %d\n", chain.name, leads)
+		fmt.Fprintf(response, "consensus_etcdraft_is_leader{channel=%q} %d\n", chain.name, isLeader)
 	}
 }
 
 const channels = "/participation/v1/channels"
 
-// participation joins the channel (POST), and tells of it (GET).
-func (o *orderer) participation(answer http.ResponseWriter, request *http.Request) {
+// participation serves the channel participation API: POST joins a channel, GET returns its status.
+func (o *orderer) participation(response http.ResponseWriter, request *http.Request) {
 	fail := func(status int, reason interface{}) {
-		answer.WriteHeader(status)
-		json.NewEncoder(answer).Encode(map[string]string{"error": fmt.Sprint(reason)})
+		response.WriteHeader(status)
+		json.NewEncoder(response).Encode(map[string]string{"error": fmt.Sprint(reason)})
 	}
-	answer.Header().Set("Content-Type", "application/json")
+	response.Header().Set("Content-Type", "application/json")
 	name := strings.TrimPrefix(request.URL.Path, channels+"/")
 	if request.Method == http.MethodPost {
 		file, _, err := request.FormFile("config-block")
@@ -153,20 +156,20 @@ func (o *orderer) participation(answer http.ResponseWriter, request *http.Reques
 			fail(http.StatusBadRequest, err)
 			return
 		}
-		answer.WriteHeader(http.StatusCreated)
+		response.WriteHeader(http.StatusCreated)
 	}
-	chain := o.serves(name)
+	chain := o.chainByName(name)
 	if chain == nil {
 		fail(http.StatusNotFound, "channel does not exist")
 		return
 	}
-	json.NewEncoder(answer).Encode(map[string]interface{}{
+	json.NewEncoder(response).Encode(map[string]interface{}{
 		"name": name, "url": channels + "/" + name, "consensusRelation": "consenter", "status": "active",
 		"height": chain.journal.height(),
 	})
 }
 
-// join takes the channel whose configuration is in this block.
+// join joins the channel defined by an encoded configuration block and returns its name.
 func (o *orderer) join(encoded []byte) (string, error) {
 	block, err := decodeBlock(encoded)
 	if err != nil {

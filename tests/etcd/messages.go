@@ -2,10 +2,12 @@ package main
 
 import "github.com/golang/protobuf/proto"
 
-// Fabric's messages, as far as they are needed here. The protobuf library reads the numbers from the tags. Of a "oneof" at
-// most one field is set, and a message inside another one is left as bytes where nobody looks into it.
+// The subset of Fabric's protobuf messages that this program needs. The protobuf library reads the
+// field numbers from the struct tags. A oneof is a set of fields of which at most one is set.
+// Nested messages that are not inspected remain bytes.
 
-// XXX_NoUnkeyedLiteral makes a message of the struct that embeds it: the library passes over a field of this name.
+// XXX_NoUnkeyedLiteral implements proto.Message for the struct that embeds it. The protobuf library
+// ignores a field with this name.
 type XXX_NoUnkeyedLiteral struct{}
 
 func (XXX_NoUnkeyedLiteral) Reset()         {}
@@ -34,7 +36,7 @@ type BlockHeader struct {
 	DataHash     []byte `protobuf:"bytes,3,opt,proto3"`
 }
 
-// Entries stands for BlockData and BlockMetadata.
+// Entries represents both BlockData and BlockMetadata of package common.
 type Entries struct {
 	XXX_NoUnkeyedLiteral
 	Entries [][]byte `protobuf:"bytes,1,rep,proto3"`
@@ -106,7 +108,7 @@ type SerializedIdentity struct {
 	IDBytes []byte `protobuf:"bytes,2,opt,proto3"`
 }
 
-// The configuration (packages common, orderer, etcdraft).
+// Channel configuration (packages common, orderer, etcdraft).
 
 type ConfigEnvelope struct {
 	XXX_NoUnkeyedLiteral
@@ -170,7 +172,7 @@ type BatchTimeout struct {
 	Timeout string `protobuf:"bytes,1,opt,proto3"`
 }
 
-// What consenters note in blocks, and what their leader tells the others (package etcdraft).
+// Raft metadata stored in blocks and published by the leader (package etcdraft).
 
 type BlockMetadata struct {
 	XXX_NoUnkeyedLiteral
@@ -184,7 +186,7 @@ type ClusterMetadata struct {
 	ActiveNodes []uint64 `protobuf:"varint,1,rep,packed,proto3"`
 }
 
-// What goes over the streams (package orderer).
+// gRPC stream messages (package orderer).
 
 type StepRequest struct {
 	XXX_NoUnkeyedLiteral

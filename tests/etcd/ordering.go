@@ -9,46 +9,47 @@ import (
 	"go.etcd.io/etcd/raft/raftpb"
 )
 
-// submission is a message that wants to be ordered, and the sequence of the configuration by which it was checked. The answer is
-// who leads: if that is this orderer, it has taken the message.
+// submission is a message to order, with the configuration sequence at which it was validated. The
+// leader channel receives the current leader's ID. If that is this orderer's ID, the message was
+// passed to order.
 type submission struct {
 	envelope  []byte
-	checkedAt uint64
+	configSeq uint64
 	leader    chan uint64
 }
 
-func (c *chain) leads() bool { return c.leader == c.id }
+func (c *chain) isLeader() bool { return c.leader == c.id }
 
-// orders tells whether the leader can take messages now.
-func (c *chain) orders() bool {
-	return c.serving && !c.configuring && !c.changing &&
-		c.proposed.Number-c.journal.tip().Header.Number < uint64(c.rules.options.MaxInflightBlocks)
+// canOrder reports whether the leader can accept messages now.
+func (c *chain) canOrder() bool {
+	return c.serving && !c.configInFlight && !c.confChangeInFlight &&
+		c.proposed.Number-c.journal.tip().Header.Number < uint64(c.config.options.MaxInflightBlocks)
 }
 
-// order gives a message a place in a block. A configuration has a block of its own.
+// order adds a message to the pending batch. A configuration transaction gets its own block.
 func (c *chain) order(message submission) {
 	header, _, err := openEnvelope(message.envelope)
 	if err != nil {
-		log.Printf("A message is not ordered: %v", err)
+		log.Printf("Discarding a malformed message: %v", err)
 		return
 	}
 	if header.Type == typeConfig {
-		if message.checkedAt < c.rules.sequence {
-			log.Printf("A configuration is not ordered: it follows configuration %d", message.checkedAt)
+		if message.configSeq < c.config.sequence {
+			log.Printf("Discarding a configuration validated at stale sequence %d", message.configSeq)
 			return
 		}
 		c.cut()
-		c.configuring = c.propose([][]byte{message.envelope})
+		c.configInFlight = c.propose([][]byte{message.envelope})
 		return
 	}
-	if c.pending = append(c.pending, message.envelope); len(c.pending) >= int(c.rules.batch.MaxMessageCount) {
+	if c.pending = append(c.pending, message.envelope); len(c.pending) >= int(c.config.batch.MaxMessageCount) {
 		c.cut()
 	} else if c.timeout == nil {
-		c.timeout = time.After(c.rules.patience)
+		c.timeout = time.After(c.config.batchTimeout)
 	}
 }
 
-// cut makes a block of what waits for one.
+// cut proposes the pending batch as a block.
 func (c *chain) cut() {
 	if len(c.pending) > 0 {
 		c.propose(c.pending)
@@ -59,7 +60,7 @@ func (c *chain) cut() {
 func (c *chain) propose(envelopes [][]byte) bool {
 	block := newBlock(c.proposed, envelopes)
 	if err := c.node.Propose(encode(block)); err != nil {
-		log.Printf("Raft does not take block [%d]: %v", block.Header.Number, err)
+		log.Printf("Failed to propose block [%d]: %v", block.Header.Number, err)
 		return false
 	}
 	log.Printf("Created block [%d]", block.Header.Number)
@@ -67,13 +68,13 @@ func (c *chain) propose(envelopes [][]byte) bool {
 	return true
 }
 
-// submit has a message ordered, by whoever leads.
-func (c *chain) submit(envelope []byte, checkedAt uint64) error {
-	message := submission{envelope, checkedAt, make(chan uint64, 1)}
+// submit orders a message locally or forwards it to the leader.
+func (c *chain) submit(envelope []byte, configSeq uint64) error {
+	message := submission{envelope, configSeq, make(chan uint64, 1)}
 	select {
-	case c.asked <- message:
+	case c.submissions <- message:
 	case <-time.After(rpcTimeout):
-		return errors.New("the leader does not take messages")
+		return errors.New("timed out waiting for the leader to accept the message")
 	}
 	switch leader := <-message.leader; leader {
 	case raft.None:
@@ -81,11 +82,11 @@ func (c *chain) submit(envelope []byte, checkedAt uint64) error {
 	case c.id:
 		return nil
 	default:
-		return c.cluster.forward(leader, &SubmitRequest{Channel: c.name, LastValidationSeq: checkedAt, Envelope: envelope})
+		return c.cluster.forward(leader, &SubmitRequest{Channel: c.name, LastValidationSeq: configSeq, Envelope: envelope})
 	}
 }
 
-// receive takes what another consenter sends.
+// receive handles a request from another consenter.
 func (c *chain) receive(request *StepRequest) error {
 	if request.Submit != nil {
 		return c.submit(request.Submit.Envelope, request.Submit.LastValidationSeq)

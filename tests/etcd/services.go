@@ -15,7 +15,7 @@ import (
 	grpcpeer "google.golang.org/grpc/peer"
 )
 
-// Statuses and settings of the messages, by their numbers.
+// Values of Fabric's protobuf enums.
 const (
 	statusSuccess            = 200
 	statusNotFound           = 404
@@ -25,18 +25,19 @@ const (
 	bestEffort               = 1
 )
 
-// serveGRPC serves clients and orderers on one port. It asks callers for a certificate, and only consenters need one.
+// serveGRPC creates the server that clients and orderers share. It requests a client certificate,
+// but only consenters have to present one.
 func (o *orderer) serveGRPC() *grpc.Server {
 	server := grpc.NewServer(
 		grpc.Creds(credentials.NewTLS(&tls.Config{
 			Certificates: []tls.Certificate{o.tls.certificate},
 			ClientAuth:   tls.RequestClientCert,
 			MinVersion:   tls.VersionTLS12,
-			// Fabric's clients have no sessions to resume with a successor.
+			// Fabric's clients have no TLS sessions to resume with a replacement orderer.
 			SessionTicketsDisabled: true,
 		})),
 		grpc.MaxRecvMsgSize(maxMessageSize),
-		// Whoever pings more often is disconnected.
+		// Clients that ping more often than MinTime are disconnected.
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Minute, PermitWithoutStream: true}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 2 * time.Hour, Timeout: 20 * time.Second}),
 	)
@@ -54,12 +55,12 @@ func (o *orderer) serveGRPC() *grpc.Server {
 	return server
 }
 
-// step takes what another consenter sends. The first thing that is refused ends the stream; nothing else is ever answered.
+// step handles Cluster.Step. It sends no responses, and the first rejected request ends the stream.
 func (o *orderer) step(_ interface{}, stream grpc.ServerStream) error {
 	caller := ""
 	if from, ok := grpcpeer.FromContext(stream.Context()); ok {
-		if shown := from.AuthInfo.(credentials.TLSInfo).State.PeerCertificates; len(shown) > 0 {
-			caller = keyOf(shown[0].Raw)
+		if presented := from.AuthInfo.(credentials.TLSInfo).State.PeerCertificates; len(presented) > 0 {
+			caller = keyOf(presented[0].Raw)
 		}
 	}
 	for {
@@ -69,15 +70,15 @@ func (o *orderer) step(_ interface{}, stream grpc.ServerStream) error {
 		} else if err != nil {
 			return err
 		}
-		chain := o.serves(request.channel())
+		chain := o.chainByName(request.channel())
 		if chain == nil {
 			return fmt.Errorf("channel %s doesn't exist", request.channel())
 		}
-		if !chain.cluster.knows(caller) {
+		if !chain.cluster.isMember(caller) {
 			return fmt.Errorf("certificate extracted from TLS connection isn't authorized")
 		}
 		if err := chain.receive(request); err != nil {
-			log.Printf("A request of another orderer is refused: %v", err)
+			log.Printf("Rejected a request from another orderer: %v", err)
 			return err
 		}
 	}
@@ -93,7 +94,8 @@ func (r *StepRequest) channel() string {
 	return ""
 }
 
-// broadcast has the messages of clients ordered, unchecked. Configuration updates belong to orderers that can judge them.
+// broadcast submits client messages for ordering without validating them. Configuration updates
+// return NOT_IMPLEMENTED and must be sent to an orderer that can validate them.
 func (o *orderer) broadcast(_ interface{}, stream grpc.ServerStream) error {
 	for {
 		envelope := &Envelope{}
@@ -103,25 +105,25 @@ func (o *orderer) broadcast(_ interface{}, stream grpc.ServerStream) error {
 			return err
 		}
 		encoded := encode(envelope)
-		answer := &BroadcastResponse{Status: statusSuccess}
+		response := &BroadcastResponse{Status: statusSuccess}
 		header, _, err := openEnvelope(encoded)
 		if err != nil {
 			return err
 		}
-		if chain := o.serves(header.ChannelID); chain == nil {
-			answer.Status = statusNotFound
+		if chain := o.chainByName(header.ChannelID); chain == nil {
+			response.Status = statusNotFound
 		} else if header.Type == typeConfigUpdate {
-			answer.Status = statusNotImplemented
+			response.Status = statusNotImplemented
 		} else if err := chain.submit(encoded, 0); err != nil {
-			answer.Status, answer.Info = statusServiceUnavailable, err.Error()
+			response.Status, response.Info = statusServiceUnavailable, err.Error()
 		}
-		if err := stream.SendMsg(answer); err != nil || answer.Status != statusSuccess {
+		if err := stream.SendMsg(response); err != nil || response.Status != statusSuccess {
 			return err
 		}
 	}
 }
 
-// deliver gives blocks, those to come included, to whoever asks.
+// deliver streams existing and future blocks to any client, without access control.
 func (o *orderer) deliver(_ interface{}, stream grpc.ServerStream) error {
 	for {
 		envelope := &Envelope{}
@@ -138,7 +140,7 @@ func (o *orderer) deliver(_ interface{}, stream grpc.ServerStream) error {
 		if err := proto.Unmarshal(data, seek); err != nil {
 			return err
 		}
-		if chain := o.serves(header.ChannelID); chain != nil {
+		if chain := o.chainByName(header.ChannelID); chain != nil {
 			if status, err = chain.deliver(seek, stream); err != nil {
 				return err
 			}
@@ -166,14 +168,14 @@ func (c *chain) deliver(seek *SeekInfo, stream grpc.ServerStream) (int32, error)
 		return statusNotFound, nil
 	}
 	for number := start; number <= stop && number < math.MaxUint64; number++ {
-		block, grown := c.journal.block(number)
+		block, appended := c.journal.block(number)
 		for block == nil {
 			if seek.Behavior == failIfNotReady {
 				return statusNotFound, nil
 			}
 			select {
-			case <-grown:
-				block, grown = c.journal.block(number)
+			case <-appended:
+				block, appended = c.journal.block(number)
 			case <-stream.Context().Done():
 				return 0, stream.Context().Err()
 			}

@@ -1,17 +1,17 @@
 'use strict';
-// The channel participation API through Node's https, asked as osnadmin asks it.
+// Calls the channel participation API with Node's https module, using osnadmin's requests.
 
 const fs = require('node:fs');
 const crypto = require('node:crypto');
 const https = require('node:https');
 const wire = require('./wire.js');
 
-/** One request; a connection that never gave an answer is `{ error }`. */
-function ask(world, method, path, { body, headers, tls = world.adminTls } = {}) {
-    const [host, port] = world.settings.admin.split(':');
+/** Sends one request. Resolves to `{ error }` if no complete response arrives. */
+function sendRequest(context, method, path, { body, headers, tls = context.adminTls } = {}) {
+    const [host, port] = context.settings.admin.split(':');
     return new Promise((resolve) => {
-        const secrets = { servername: 'localhost', ca: world.roots, cert: tls?.certificate, key: tls?.key };
-        const options = { host, port, method, path, headers, ...secrets, timeout: wire.PATIENCE, agent: false };
+        const tlsOptions = { servername: 'localhost', ca: context.roots, cert: tls?.certificate, key: tls?.key };
+        const options = { host, port, method, path, headers, ...tlsOptions, timeout: wire.TIMEOUT_MS, agent: false };
         const request = https.request(options, (response) => {
             let text = '';
             response.on('data', (part) => (text += part));
@@ -29,7 +29,7 @@ function ask(world, method, path, { body, headers, tls = world.adminTls } = {}) 
     });
 }
 
-/** A form with one file, as osnadmin posts a block. */
+/** Builds a multipart form with one file, as osnadmin does to post a block. */
 function form(field, block) {
     const boundary = crypto.randomBytes(30).toString('hex');
     const head = `--${boundary}\r\nContent-Disposition: form-data; name="${field}"; filename="${field}"\r\n`
@@ -42,29 +42,29 @@ function form(field, block) {
 
 const CHANNELS = '/participation/v1/channels';
 
-async function participation(world) {
-    const block = fs.readFileSync(world.genesis);
+async function participation(context) {
+    const block = fs.readFileSync(context.genesis);
     const sent = form('config-block', block);
     return {
-        withoutCertificate: await ask(world, 'GET', CHANNELS, { tls: null }),
-        before: await ask(world, 'GET', CHANNELS),
-        wrongField: await ask(world, 'POST', CHANNELS, form('block', block)),
-        joined: await ask(world, 'POST', CHANNELS, sent),
-        again: await ask(world, 'POST', CHANNELS, sent),
-        list: await ask(world, 'GET', CHANNELS),
-        info: await ask(world, 'GET', `${CHANNELS}/${world.channel}`),
-        unknown: await ask(world, 'GET', `${CHANNELS}/nosuchchannel`),
+        withoutCertificate: await sendRequest(context, 'GET', CHANNELS, { tls: null }),
+        before: await sendRequest(context, 'GET', CHANNELS),
+        wrongField: await sendRequest(context, 'POST', CHANNELS, form('block', block)),
+        joined: await sendRequest(context, 'POST', CHANNELS, sent),
+        again: await sendRequest(context, 'POST', CHANNELS, sent),
+        list: await sendRequest(context, 'GET', CHANNELS),
+        info: await sendRequest(context, 'GET', `${CHANNELS}/${context.channel}`),
+        unknown: await sendRequest(context, 'GET', `${CHANNELS}/nosuchchannel`),
     };
 }
 
-async function remove(world) {
-    const path = `${CHANNELS}/${world.channel}`;
-    const removed = await ask(world, 'DELETE', path);
-    // The removal goes on after its answer, and is refused as long as it does.
-    const deadline = Date.now() + wire.PATIENCE;
+async function remove(context) {
+    const path = `${CHANNELS}/${context.channel}`;
+    const removed = await sendRequest(context, 'DELETE', path);
+    // Removal continues after the response. Further DELETE requests return 409 until it finishes.
+    const deadline = Date.now() + wire.TIMEOUT_MS;
     let again;
-    do again = await ask(world, 'DELETE', path); while (again.status === 409 && Date.now() < deadline);
-    return { removed, again, list: await ask(world, 'GET', CHANNELS) };
+    do again = await sendRequest(context, 'DELETE', path); while (again.status === 409 && Date.now() < deadline);
+    return { removed, again, list: await sendRequest(context, 'GET', CHANNELS) };
 }
 
 module.exports = { participation, remove };

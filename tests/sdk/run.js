@@ -1,9 +1,12 @@
 'use strict';
 // usage: node run.js SCENARIO SETTINGS
 //
-// Does what clients of an orderer do, and prints as its last line, in JSON, what came of it; who called it judges.
-// SETTINGS is JSON: orderer (host:port), admin (host:port), fixtures (folder), channel, mutual (whether the orderer
-// demands client certificates) and count (of messages). The packages are found through NODE_PATH.
+// Runs a client scenario against an orderer and prints a JSON report as the last line of output.
+// The calling test checks the report.
+//
+// SETTINGS is a JSON object: orderer (host:port), admin (host:port), fixtures (directory), channel,
+// mutual (whether the orderer requires client certificates) and count (number of messages).
+// Packages are resolved through NODE_PATH.
 
 const fs = require('node:fs');
 const path = require('node:path');
@@ -11,33 +14,33 @@ const { X509Certificate } = require('node:crypto');
 const wire = require('./wire.js');
 
 const settings = JSON.parse(process.argv[3]);
-const material = (folder) => path.join(settings.fixtures, 'crypto', folder);
-const file = (folder) => fs.readFileSync(material(folder));
+const cryptoPath = (relative) => path.join(settings.fixtures, 'crypto', relative);
+const file = (relative) => fs.readFileSync(cryptoPath(relative));
 const ORDERERS = 'ordererOrganizations/orderer.test';
 const ORG1 = 'peerOrganizations/org1.test';
 
-/** What clients of this orderer present. */
+/** The TLS client certificate and key. */
 const clientTls = {
     certificate: file(`${ORG1}/users/User1@org1.test/tls/client.crt`),
     key: file(`${ORG1}/users/User1@org1.test/tls/client.key`),
 };
 
-/** What the scenarios share. */
-const world = {
+/** Settings and credentials shared by all scenarios. */
+const context = {
     settings,
     channel: settings.channel,
-    user: wire.identity('Org1MSP', material(`${ORG1}/users/User1@org1.test/msp`)),
-    peer: wire.identity('Org1MSP', material(`${ORG1}/peers/peer0.org1.test/msp`)),
-    ordererAdmin: wire.identity('OrdererOrgMSP', material(`${ORDERERS}/users/Admin@orderer.test/msp`)),
-    stranger: wire.identity('Org1MSP', material('special/stranger-as-org1')),
+    user: wire.identity('Org1MSP', cryptoPath(`${ORG1}/users/User1@org1.test/msp`)),
+    peer: wire.identity('Org1MSP', cryptoPath(`${ORG1}/peers/peer0.org1.test/msp`)),
+    ordererAdmin: wire.identity('OrdererOrgMSP', cryptoPath(`${ORDERERS}/users/Admin@orderer.test/msp`)),
+    nonMember: wire.identity('Org1MSP', cryptoPath('special/stranger-as-org1')), // terms: allow (fixture name)
     genesis: path.join(settings.fixtures, 'genesis', `${settings.channel}.block`),
     roots: file(`${ORDERERS}/tlsca/tlsca.orderer.test-cert.pem`),
     clientTls,
     tls: settings.mutual ? clientTls : {},
     tlsHash: settings.mutual ? wire.sha256(new X509Certificate(clientTls.certificate).raw) : undefined,
-    strangerTls: {
-        certificate: file('special/orderer4-tls-stranger/server.crt'),
-        key: file('special/orderer4-tls-stranger/server.key'),
+    untrustedTls: {
+        certificate: file('special/orderer4-tls-stranger/server.crt'), // terms: allow (fixture name)
+        key: file('special/orderer4-tls-stranger/server.key'), // terms: allow (fixture name)
     },
     adminTls: {
         certificate: file(`${ORDERERS}/users/Admin@orderer.test/tls/client.crt`),
@@ -51,8 +54,8 @@ const scenarios = {
     ...require('./streams.js'),
 };
 
-scenarios[process.argv[2]](world).then(
-    (seen) => fs.writeSync(1, JSON.stringify(seen) + '\n'),
+scenarios[process.argv[2]](context).then(
+    (report) => fs.writeSync(1, JSON.stringify(report) + '\n'),
     (error) => {
         console.error(error);
         process.exitCode = 1;

@@ -1,33 +1,33 @@
 'use strict';
-// Transactions the way an application of fabric-common sends and sees them: a proposal, a commit, a committer; and its
-// own event service, which reads blocks.
+// Submits transactions as a fabric-common application does (proposal, commit, committer), and reads
+// the blocks with fabric-common's event service.
 
 const crypto = require('node:crypto');
 const { Client, User, Eventer } = require('fabric-common');
 const fabproto = require('fabric-protos');
-const { client, examine, fetch, PATIENCE } = require('./wire.js');
+const { client, inspectBlock, fetch, TIMEOUT_MS } = require('./wire.js');
 
 const CHAINCODE = 'asset';
 
-/** Everything that fabric-common needs to talk to the orderer. */
-function application(world) {
+/** Creates the fabric-common objects needed to connect to the orderer. */
+function application(context) {
     const sdk = new Client('application');
-    if (world.settings.mutual) {
-        sdk.setTlsClientCertAndKey(world.clientTls.certificate.toString(), world.clientTls.key.toString());
+    if (context.settings.mutual) {
+        sdk.setTlsClientCertAndKey(context.clientTls.certificate.toString(), context.clientTls.key.toString());
     }
     const endpoint = sdk.newEndpoint({
         url: `grpcs://${world.settings.orderer}`,
-        pem: world.roots.toString(),
+        pem: context.roots.toString(),
         'ssl-target-name-override': 'localhost',
-        requestTimeout: PATIENCE,
-        'grpc-wait-for-ready-timeout': PATIENCE,
+        requestTimeout: TIMEOUT_MS,
+        'grpc-wait-for-ready-timeout': TIMEOUT_MS,
     });
-    const user = User.createUser('user1', '', world.user.mspid, world.user.certificate, world.user.key);
-    return { sdk, endpoint, channel: sdk.newChannel(world.channel), identity: () => sdk.newIdentityContext(user) };
+    const user = User.createUser('user1', '', context.user.mspid, context.user.certificate, context.user.key);
+    return { sdk, endpoint, channel: sdk.newChannel(context.channel), identity: () => sdk.newIdentityContext(user) };
 }
 
-/** A transaction that a peer endorsed: the step that the orderer has no part in is done here, with the peer's key. */
-function endorsed(world, application, text) {
+/** Builds an endorsed transaction. No peer is running, so this signs with the peer's key. */
+function endorsed(context, application, text) {
     const identity = application.identity();
     const endorsement = application.channel.newEndorsement(CHAINCODE);
     endorsement.build(identity, { fcn: 'set', args: [text, crypto.randomBytes(200)] });
@@ -39,9 +39,9 @@ function endorsed(world, application, text) {
             chaincode_id: { name: CHAINCODE, version: '1.0' },
         }).finish(),
     }).finish();
-    const signature = world.peer.sign(Buffer.concat([payload, world.peer.creator]));
+    const signature = context.peer.sign(Buffer.concat([payload, context.peer.creator]));
     endorsement._proposalResponses = [{
-        response: { status: 200 }, payload, endorsement: { endorser: world.peer.creator, signature },
+        response: { status: 200 }, payload, endorsement: { endorser: context.peer.creator, signature },
     }];
     const commit = endorsement.newCommit();
     commit.build(identity);
@@ -49,43 +49,46 @@ function endorsed(world, application, text) {
     return { commit, txId: endorsement.getTransactionId() };
 }
 
-/** A channel that was joined a moment ago may have no leader yet: an application tries again. */
+/** Retries on SERVICE_UNAVAILABLE, because a newly joined channel may have no leader yet. */
 async function broadcast(commit, committer) {
-    const deadline = Date.now() + PATIENCE;
+    const deadline = Date.now() + TIMEOUT_MS;
     for (;;) {
-        const answer = await commit.send({ targets: [committer] });
-        if (answer.status !== 'SERVICE_UNAVAILABLE' || Date.now() > deadline) return answer;
+        const response = await commit.send({ targets: [committer] });
+        if (response.status !== 'SERVICE_UNAVAILABLE' || Date.now() > deadline) return response;
         await new Promise((resolve) => setTimeout(resolve, 50));
     }
 }
 
-async function transactions(world) {
-    const app = application(world);
+async function transactions(context) {
+    const app = application(context);
     const committer = app.sdk.newCommitter('orderer', 'OrdererOrgMSP');
     await committer.connect(app.endpoint);
     app.channel.addCommitter(committer);
 
     const sent = [];
-    for (let i = 0; i < world.settings.count; i += 1) {
-        const { commit, txId } = endorsed(world, app, `asset-${i}`);
-        const answer = await broadcast(commit, committer);
-        sent.push({ txId, status: answer.status, info: answer.info });
+    for (let i = 0; i < context.settings.count; i += 1) {
+        const { commit, txId } = endorsed(context, app, `asset-${i}`);
+        const response = await broadcast(commit, committer);
+        sent.push({ txId, status: response.status, info: response.info });
     }
-    // And some at a time, each on its own stream of the same connection.
-    const together = Array.from({ length: world.settings.count }, (_, i) => endorsed(world, app, `together-${i}`));
-    const answers = await Promise.all(together.map(({ commit }) => commit.send({ targets: [committer] })));
-    answers.forEach(({ status, info }, i) => sent.push({ txId: together[i].txId, status, info }));
+    // Send concurrently, with one stream per transaction on the same connection.
+    const concurrent = Array.from({ length: context.settings.count }, (_, i) => endorsed(context, app, `together-${i}`));
+    const responses = await Promise.all(concurrent.map(({ commit }) => commit.send({ targets: [committer] })));
+    responses.forEach(({ status, info }, i) => sent.push({ txId: concurrent[i].txId, status, info }));
 
-    const { commit: spoilt } = endorsed(world, app, 'spoilt');
-    spoilt._signature[spoilt._signature.length - 1] ^= 1;
-    const refused = await spoilt.send({ targets: [committer] });
+    const { commit: tampered } = endorsed(context, app, 'spoilt');
+    tampered._signature[tampered._signature.length - 1] ^= 1;
+    const rejected = await tampered.send({ targets: [committer] });
     committer.disconnect();
 
     const txIds = sent.map(({ txId }) => txId);
-    return { sent, refused, events: await events(app, txIds), chain: await chain(world) };
+    return { sent, refused: rejected, events: await events(app, txIds), chain: await chain(context) };
 }
 
-/** fabric-common's event service is made for peers; an orderer's Deliver has the same messages under another name. */
+/**
+ * Reads blocks with fabric-common's event service. It is designed for peers, but the orderer's
+ * Deliver uses the same messages under another service name.
+ */
 async function events(app, txIds) {
     const eventer = new Eventer('orderer', app.sdk, 'OrdererOrgMSP');
     eventer.serviceClass = fabproto.services.orderer.AtomicBroadcast;
@@ -97,7 +100,7 @@ async function events(app, txIds) {
     const missing = new Set(txIds);
     const blocks = [];
     const done = new Promise((resolve, reject) => {
-        setTimeout(() => reject(new Error(`${missing.size} transactions were not seen`)), PATIENCE).unref();
+        setTimeout(() => reject(new Error(`${missing.size} transactions were not seen`)), TIMEOUT_MS).unref();
         service.registerBlockListener((error, event) => {
             if (error) return reject(error);
             const transactions = event.block.data.data.map(({ payload }) => {
@@ -116,12 +119,12 @@ async function events(app, txIds) {
     return blocks;
 }
 
-/** The whole chain, read and verified by ourselves. */
-async function chain(world) {
-    const orderer = client(world);
-    const { blocks, status } = await fetch(orderer, world, { start: 'oldest', stop: 'newest' });
+/** Fetches the whole chain and verifies it with wire.js. */
+async function chain(context) {
+    const orderer = client(context);
+    const { blocks, status } = await fetch(orderer, context, { start: 'oldest', stop: 'newest' });
     orderer.close();
-    return { status, blocks: blocks.map((block, i) => examine(block, blocks[i - 1])) };
+    return { status, blocks: blocks.map((block, i) => inspectBlock(block, blocks[i - 1])) };
 }
 
 module.exports = { transactions };

@@ -1,7 +1,7 @@
 'use strict';
-// What a client of an orderer knows of the wire, with the messages of @hyperledger/fabric-protos, the streams of
-// @grpc/grpc-js and Node's own cryptography. Nothing of this is Quorate's: a mistake that its encoders and decoders
-// share shows when these disagree. Hashes and signatures are checked here because no SDK checks an orderer's blocks.
+// A minimal orderer client built on @hyperledger/fabric-protos, @grpc/grpc-js and Node's crypto. It
+// shares no code with Quorate, so it detects errors common to Quorate's encoders and decoders. It
+// verifies block hashes and signatures itself, because the SDKs do not.
 
 const crypto = require('node:crypto');
 const fs = require('node:fs');
@@ -10,19 +10,21 @@ const grpc = require('@grpc/grpc-js');
 const { common, msp, orderer } = require('@hyperledger/fabric-protos');
 const { Timestamp } = require('google-protobuf/google/protobuf/timestamp_pb.js');
 
-/** An answer that takes longer is missing. */
-const PATIENCE = 20_000;
+/** Response timeout in milliseconds. */
+const TIMEOUT_MS = 20_000;
 
 const sha256 = (...parts) => parts.reduce((hash, part) => hash.update(part), crypto.createHash('sha256')).digest();
 const bytes = (array) => Buffer.from(array);
 const nameOf = (names, value) => Object.keys(names).find((name) => names[name] === value) ?? value;
 const statusName = (status) => nameOf(common.Status, status);
-const onlyFile = (folder, name) => path.join(name, fs.readdirSync(path.join(folder, name))[0]);
+const onlyFile = (dir, name) => path.join(name, fs.readdirSync(path.join(dir, name))[0]);
 
-/** Someone who signs: `folder` is an MSP folder, or one with cert.pem and key.pem. */
-function identity(mspid, folder) {
-    const flat = fs.existsSync(path.join(folder, 'cert.pem'));
-    const of = (flatName, name) => fs.readFileSync(path.join(folder, flat ? flatName : onlyFile(folder, name)));
+/**
+ * Loads a signing identity from an MSP directory, or from a directory with cert.pem and key.pem.
+ */
+function identity(mspid, dir) {
+    const flat = fs.existsSync(path.join(dir, 'cert.pem'));
+    const of = (flatName, name) => fs.readFileSync(path.join(dir, flat ? flatName : onlyFile(dir, name)));
     const certificate = of('cert.pem', 'signcerts');
     const key = of('key.pem', 'keystore');
     const creator = new msp.SerializedIdentity();
@@ -39,7 +41,7 @@ function identity(mspid, folder) {
 
 const P256_ORDER = BigInt('0xffffffff00000000ffffffffffffffffbce6faada7179e84f3b9cac2fc632551');
 
-/** Of the two signatures that verify, Fabric accepts the one with the smaller S only. */
+/** Normalises a signature to low-S form, which Fabric requires, and encodes it as DER. */
 function lowS(signature) {
     const r = signature.subarray(0, 32);
     let s = BigInt('0x' + signature.subarray(32).toString('hex'));
@@ -59,7 +61,7 @@ function derInteger(value) {
     return der(0x02, Buffer.from(hex, 'hex'));
 }
 
-/** An envelope of `type` for `channel`, signed by `signer`. `tlsHash` binds it to a TLS client certificate. */
+/** Builds an envelope signed by `signer`. `tlsHash` binds it to a TLS client certificate. */
 function envelope({ type, channel, signer, data, tlsHash, txId }) {
     const channelHeader = new common.ChannelHeader();
     channelHeader.setType(type);
@@ -76,10 +78,10 @@ function envelope({ type, channel, signer, data, tlsHash, txId }) {
     const payload = new common.Payload();
     payload.setHeader(header);
     payload.setData(data);
-    const sealed = new common.Envelope();
-    sealed.setPayload(payload.serializeBinary());
-    sealed.setSignature(signer.sign(sealed.getPayload()));
-    return sealed;
+    const signed = new common.Envelope();
+    signed.setPayload(payload.serializeBinary());
+    signed.setSignature(signer.sign(signed.getPayload()));
+    return signed;
 }
 
 function seekPosition(where) {
@@ -95,7 +97,10 @@ function seekPosition(where) {
     return position;
 }
 
-/** Asks for the blocks from `start` to `stop`: a number, 'oldest', 'newest', 'next' or 'forever'. */
+/**
+ * Builds a seek request. `start` and `stop` are a block number, 'oldest', 'newest', 'next' or
+ * 'forever'.
+ */
 function seek({ channel, signer, start, stop, failIfNotReady, tlsHash }) {
     const info = new orderer.SeekInfo();
     info.setStart(seekPosition(start));
@@ -106,17 +111,20 @@ function seek({ channel, signer, start, stop, failIfNotReady, tlsHash }) {
     return envelope({ type, channel, signer, data: info.serializeBinary(), tlsHash });
 }
 
-/** A client of the orderer; `tls` has its certificate and key, or is empty. */
-function client(world, tls = world.tls) {
-    const credentials = grpc.credentials.createSsl(world.roots, tls.key ?? null, tls.certificate ?? null);
-    return new orderer.AtomicBroadcastClient(world.settings.orderer, credentials, {
+/** Creates a gRPC client. `tls` holds the client certificate and key, or is empty. */
+function client(context, tls = context.tls) {
+    const credentials = grpc.credentials.createSsl(context.roots, tls.key ?? null, tls.certificate ?? null);
+    return new orderer.AtomicBroadcastClient(context.settings.orderer, credentials, {
         'grpc.ssl_target_name_override': 'localhost',
         'grpc.max_receive_message_length': 100 << 20,
     });
 }
 
-/** A stream whose answers are taken one by one; `next` gives null at a good end, and throws the status of a bad one. */
-function conversation(stream) {
+/**
+ * Wraps a stream for reading one response at a time. `next` returns null when the stream ends
+ * normally, and throws the gRPC error otherwise.
+ */
+function wrapStream(stream) {
     const arrived = [];
     let waiting = null;
     const put = (item) => {
@@ -125,51 +133,55 @@ function conversation(stream) {
             waiting = null;
         } else arrived.push(item);
     };
-    stream.on('data', (answer) => put({ answer }));
+    stream.on('data', (response) => put({ response }));
     stream.on('error', (error) => put({ error }));
-    stream.on('end', () => put({ answer: null }));
+    stream.on('end', () => put({ response: null }));
     return {
         send: (message) => stream.write(message),
         finish: () => stream.end(),
         cancel: () => stream.cancel(),
-        async next(patience = PATIENCE) {
+        async next(timeout = TIMEOUT_MS) {
             let timer;
-            const late = new Promise((_, refuse) => {
-                timer = setTimeout(() => refuse(new Error(`no answer within ${patience} ms`)), patience);
+            const expired = new Promise((_, reject) => {
+                timer = setTimeout(() => reject(new Error(`no response within ${timeout} ms`)), timeout);
             });
             const item = arrived.length
                 ? arrived.shift()
-                : await Promise.race([new Promise((resolve) => (waiting = resolve)), late]);
+                : await Promise.race([new Promise((resolve) => (waiting = resolve)), expired]);
             clearTimeout(timer);
             if (item.error) throw item.error;
-            return item.answer;
+            return item.response;
         },
-        /** Whether nothing has arrived that was not taken. */
+        /** Returns true if no unread response is buffered. */
         quiet: () => arrived.length === 0,
     };
 }
 
-/** What Deliver says until a status or the end: `{ blocks, status }`. */
-async function blocksUntilStatus(talk) {
+/**
+ * Reads Deliver responses until a status or the end of the stream. Returns `{ blocks, status }`.
+ */
+async function blocksUntilStatus(call) {
     const blocks = [];
     for (;;) {
-        const answer = await talk.next();
-        if (answer === null) return { blocks, status: null };
-        if (answer.hasBlock()) blocks.push(answer.getBlock());
-        else return { blocks, status: statusName(answer.getStatus()) };
+        const response = await call.next();
+        if (response === null) return { blocks, status: null };
+        if (response.hasBlock()) blocks.push(response.getBlock());
+        else return { blocks, status: statusName(response.getStatus()) };
     }
 }
 
-/** Blocks from an orderer over a stream of their own; `asked` overrides who asks for which channel. */
-async function fetch(orderer, world, asked) {
-    const talk = conversation(orderer.deliver());
-    talk.send(seek({ channel: world.channel, signer: world.user, tlsHash: world.tlsHash, ...asked }));
-    const answer = await blocksUntilStatus(talk);
-    talk.finish();
-    return answer;
+/**
+ * Fetches blocks on a new stream. `request` gives the range and may override signer and channel.
+ */
+async function fetch(orderer, context, request) {
+    const call = wrapStream(orderer.deliver());
+    call.send(seek({ channel: context.channel, signer: context.user, tlsHash: context.tlsHash, ...request }));
+    const response = await blocksUntilStatus(call);
+    call.finish();
+    return response;
 }
 
-/** The bytes of which a header's hash is the SHA-256. */
+/** Returns the ASN.1 encoding of a block header. Its SHA-256 is the block hash. */
 function headerBytes(header) {
     return der(0x30, Buffer.concat([
         derInteger(BigInt(header.getNumber())),
@@ -178,15 +190,15 @@ function headerBytes(header) {
     ]));
 }
 
-/** What can be said of a block without asking anybody. */
-function examine(block, previous) {
+/** Summarises a block and verifies its hashes and signatures offline. */
+function inspectBlock(block, previous) {
     const header = block.getHeader();
     const data = block.getData().getDataList_asU8();
     const metadata = block.getMetadata().getMetadataList_asU8();
     const signed = common.Metadata.deserializeBinary(metadata[common.BlockMetadataIndex.SIGNATURES]);
     const signers = signed.getSignaturesList().map((signature) => {
-        const who = common.SignatureHeader.deserializeBinary(signature.getSignatureHeader_asU8());
-        const creator = msp.SerializedIdentity.deserializeBinary(who.getCreator_asU8());
+        const signatureHeader = common.SignatureHeader.deserializeBinary(signature.getSignatureHeader_asU8());
+        const creator = msp.SerializedIdentity.deserializeBinary(signatureHeader.getCreator_asU8());
         const certificate = new crypto.X509Certificate(bytes(creator.getIdBytes_asU8()));
         const proof = signature.getSignature_asU8();
         const message = [signed.getValue_asU8(), signature.getSignatureHeader_asU8(), headerBytes(header)];
@@ -200,9 +212,9 @@ function examine(block, previous) {
     const lastConfig = common.OrdererBlockMetadata.deserializeBinary(value).getLastConfig()?.getIndex() ?? null;
     const transactions = data.map((item) => {
         const payload = common.Payload.deserializeBinary(common.Envelope.deserializeBinary(item).getPayload_asU8());
-        const about = common.ChannelHeader.deserializeBinary(payload.getHeader().getChannelHeader_asU8());
+        const channelHeader = common.ChannelHeader.deserializeBinary(payload.getHeader().getChannelHeader_asU8());
         return {
-            type: nameOf(common.HeaderType, about.getType()), channel: about.getChannelId(), txId: about.getTxId(),
+            type: nameOf(common.HeaderType, channelHeader.getType()), channel: channelHeader.getChannelId(), txId: channelHeader.getTxId(),
         };
     });
     const chained = () => sha256(headerBytes(previous.getHeader())).equals(bytes(header.getPreviousHash_asU8()));
@@ -217,5 +229,5 @@ function examine(block, previous) {
 }
 
 module.exports = {
-    PATIENCE, blocksUntilStatus, client, conversation, envelope, examine, fetch, identity, seek, sha256, statusName,
+    TIMEOUT_MS, blocksUntilStatus, client, wrapStream, envelope, inspectBlock, fetch, identity, seek, sha256, statusName,
 };
